@@ -7,11 +7,12 @@ curves           Writes the run's curves over merged tokens as TensorBoard event
 directory        The first peer's files, beside those of any node.
 entrance         Claims the owner's relays, and keeps the addresses of invites current.
 evaluator        Schedules held-out scoring, and saves the curve and the best model.
+farewell         The result of a finished run, as the first peer tells it to its owner.
 keeper           Decides which states the first peer keeps for a rollback.
 linger           Keeps a script's first peer running until the last member has left.
 member_registry  Collects facts about members, for the members file and the status page.
 members_file     The file in which the first peer tells owner commands about the members.
-messages         The first peer's messages to its owner, at the start and at the end.
+messages         The first peer's messages to its owner, at the start and on changes.
 observer         The first peer's node without a learner, and the work on its model.
 order_delivery   Delivers the owner's orders directly, where no observer gossips them.
 order_watcher    Reads new orders from owner commands, and writes the members file.

@@ -1,4 +1,4 @@
-"""The first peer's messages to its owner, at the start and at the end."""
+"""The first peer's messages to its owner, at the start and on changes."""
 
 import shlex
 from collections.abc import Sequence
@@ -10,7 +10,6 @@ from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
 from p2pdiloco_daemon.peers.audience import Audience
 from p2pdiloco_daemon.preflight.report import sharing_of
-from p2pdiloco_daemon.status.whole_run import Evaluation
 
 OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"
 
@@ -90,21 +89,6 @@ def not_following(reason: str) -> list[str]:
         f"this peer does not follow the merges: {reason}",
         "for the status page and the model, use a member",
     ]
-
-
-def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation) -> str:
-    unit = options.signed.spec.traits.unit
-    accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
-    is_scored = scores.loss and not scores.problem
-    loss = f" (held-out loss {scores.loss:.4f}{accuracy})" if is_scored else ""
-    lines = [
-        f"the run is finished after {tokens:,} {unit}s; {how}",
-        f"the final model{loss}: {options.export_command}",
-    ]
-    if scores.best_loss is not None and scores.best_loss != scores.loss:
-        best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} {unit}s"
-        lines.append(f"the best model ({best}): {options.export_command} --best")
-    return "\n".join([*lines, "this peer serves late members until you press Ctrl-C"])
 
 
 def _how_to_join(spec: RunSpec) -> str:

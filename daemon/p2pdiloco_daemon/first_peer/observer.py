@@ -21,8 +21,8 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
+from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.keeper import Keeper
-from p2pdiloco_daemon.first_peer.messages import farewell
 from p2pdiloco_daemon.first_peer.scoring import (
     Measured,
     held_out_loss,
@@ -36,6 +36,7 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
+from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -88,6 +89,8 @@ class Observer:
         options = peer.options
         self.shell = shell = node.shell
         self.why_unscored = why_unscored
+        self.concluded = asyncio.Event()
+        """Set once the owner has been told the result, and while the run stays finished."""
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
         self._keeper = None
@@ -138,6 +141,8 @@ class Observer:
             "curves": self._write_curves(),
             "the end": self._tell_of_end(),
         }
+        if self._peer.options.supervisor_fd is None:
+            background["progress"] = show_progress(self._peer.status.build)
         if shell.node.state.config.is_thrifty:
             peer = self._peer
             background["uplink"] = report_uplink_capacity(
@@ -186,6 +191,10 @@ class Observer:
                 words = farewell(options, tokens, node.ending.explanation, evaluator.status())
                 with suppress(OSError):  # the terminal is gone, but the page says it too
                     options.say(words)
+            if is_over:
+                self.concluded.set()
+            else:
+                self.concluded.clear()
 
 
 @asynccontextmanager

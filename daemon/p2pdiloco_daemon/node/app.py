@@ -61,6 +61,7 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.api_routes import add_api
+from p2pdiloco_daemon.status.progress_line import losses_of, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.signals import stop_signals
@@ -259,6 +260,8 @@ def _background_tasks(
         "the end": _until_finished(context, run),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
+    if context.options.supervisor_fd is None:
+        background["progress"] = show_progress(context.status.build)
     if context.scripts is None:  # a script cannot be paused
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:
@@ -281,8 +284,14 @@ def _background_tasks(
 async def _until_finished(context: NodeContext, run: RunContext) -> None:
     stays = context.options.stays or context.options.attaches  # a script takes the final model
     leave = None if stays else context.stop.set
-    await leave_when_finished(run.shell, context.options.say, leave, run.signed.spec.traits.unit)
+    say = partial(_say_with_loss, context)
+    await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit)
     context.control.note_finished()
+
+
+def _say_with_loss(context: NodeContext, words: str) -> None:
+    losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
+    context.options.say("\n".join([*losses, words]))
 
 
 async def _leave(

@@ -7,6 +7,8 @@ answers its action. Any other error ends the daemon with a traceback.
 
 import asyncio
 import logging
+import os
+import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
@@ -34,6 +36,8 @@ SENDS_PER_PEER_MAX = 16
 """Further messages to a slow peer are dropped; the next heartbeat repeats what matters."""
 NOTES_KEPT = 200
 CLOCK_JUMP_S = 1.0
+_MERGE_NOTE = re.compile(r"fragment \d+( v\d+|, round \d+): ")
+"""The start of the note that each merge or mix leaves."""
 
 logger = logging.getLogger(__name__)
 
@@ -220,9 +224,10 @@ class NodeShell:
                 self._all_sent.set()
 
     def tell(self, text: str) -> None:
-        """Adds a line to the log and the status page."""
+        """Adds a line to the log and the status page. A terminal has a live line for the merges."""
         self.notes.append((asyncio.get_running_loop().time(), text))
-        logger.info("%s", text)
+        if not (os.isatty(2) and _MERGE_NOTE.match(text)):
+            logger.info("%s", text)
 
     def merged(self) -> None:
         if self.first_merge_at is None:

@@ -1,16 +1,18 @@
 """Shows progress on stderr: a bar on a terminal, else a line now and then."""
 
+import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from math import inf
 
 from rich import progress as bars
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.filesize import decimal
+from rich.text import Text
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.display import rough_duration
@@ -100,6 +102,33 @@ def showing(meter: Meter) -> Iterator[Progress]:
 
 
 @contextmanager
+def live_line() -> Iterator[Callable[[str], bool]]:
+    """Yields a function that keeps a text below all other output, or with "" takes it away. That
+    returns False where nothing can be redrawn: in a file, a dumb terminal or a background job."""
+
+    def show(text: str) -> bool:
+        display = _display()
+        can_redraw = _is_foreground(display.console)
+        display.line = text if can_redraw else ""
+        display.run_if_needed()
+        return can_redraw
+
+    try:
+        yield show
+    finally:
+        show("")
+
+
+def _is_foreground(console: Console) -> bool:
+    if not (console.is_interactive and console.file.isatty()):
+        return False
+    try:
+        return os.tcgetpgrp(console.file.fileno()) == os.getpgrp()
+    except OSError:  # it is not our controlling terminal, so no shell shares it by job control
+        return True
+
+
+@contextmanager
 def _lines(meter: Meter) -> Iterator[Progress]:
     written_at = time.monotonic()
 
@@ -123,24 +152,41 @@ def _bar(meter: Meter) -> Iterator[Progress]:
         meter.update(done_bytes, total_bytes)
         display.update(task, completed=done_bytes, total=total_bytes)
 
-    display.start()
+    display.run_if_needed()
     try:
         yield progress
     finally:
         display.remove_task(task)
-        if not display.tasks:
-            with suppress(OSError):  # the terminal was closed
-                display.stop()
+        display.run_if_needed()
+
+
+class _Display(bars.Progress):
+    """All bars, and the live line below them. Lines on `sys.stderr` appear above it."""
+
+    line = ""
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        yield from super().get_renderables()
+        if self.line:
+            yield Text(self.line, no_wrap=False, overflow="fold")
+
+    def run_if_needed(self) -> None:
+        with suppress(OSError):  # the terminal was closed
+            if not (self.tasks or self.line):
+                if self.live.is_started:
+                    self.stop()
+            elif not self.live.is_started:
+                self.start()
+                self.console.show_cursor()  # Ctrl-Z or a kill would leave the shell without it
 
 
 @cache
-def _display() -> bars.Progress:
-    """Returns the display of all bars. While it runs, lines on `sys.stderr` appear above it."""
-    return bars.Progress(
+def _display() -> _Display:
+    return _Display(
         bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(bar_width=20),
         bars.TextColumn("{task.fields[meter]}", markup=False),
-        console=Console(stderr=True),
+        console=Console(stderr=True, soft_wrap=True),  # an invite must stay one line, to be copied
         refresh_per_second=4,
         transient=True,
         redirect_stdout=sys.stdout.isatty(),

@@ -1,6 +1,8 @@
 """The shell around a core that wants whatever the test wants: each action is answered."""
 
 import asyncio
+import logging
+import os
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -10,6 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 import pytest
 from merge_history import Donor, History, P, make_history
+from protocol_builders import make_records
 from tiny_run import FRAGMENTS, GENESIS, A, B, C, TinyTrainer, open_node, rot, stalled_disk
 
 from benchmarks.harness.virtual_clock import run_virtual
@@ -23,6 +26,7 @@ from p2pdiloco.optim.fragment_state import make_state, pack_state, verify_digest
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record
+from p2pdiloco.strategies.quorum.records import line_of
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.peers import download
@@ -826,3 +830,24 @@ def test_notes_are_kept_for_the_page(tmp_path: Path) -> None:
         assert [text for _, text in bench.shell.notes] == ["something happened"]
 
     play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_a_terminal_is_spared_the_line_of_each_merge(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    is_terminal: bool,
+) -> None:
+    merges = [line_of(make_records(1)[0]), "fragment 2, round 7: mixed with 1 partner"]
+    notes = [*merges, "fragment 2 is being rolled back: a false merge"]
+
+    async def scenario(bench: Bench) -> None:
+        for note in notes:
+            bench.shell.tell(note)
+        assert [text for _, text in bench.shell.notes] == notes
+
+    monkeypatch.setattr(os, "isatty", lambda _: is_terminal)
+    with caplog.at_level(logging.INFO):
+        play(tmp_path, scenario)
+    assert caplog.messages == (notes[2:] if is_terminal else notes)

@@ -1,6 +1,11 @@
 """What a progress bar says."""
 
+import os
+import pty
 import random
+import subprocess
+import sys
+from contextlib import suppress
 
 import pytest
 
@@ -47,3 +52,34 @@ def test_a_log_file_gets_plain_lines(
     with progress.progress_bar("Tokenizing") as update:
         update(1500, None)
     assert capsys.readouterr() == ("", "Tokenizing: 1.5 kB\n")
+
+
+LIVE = """
+from p2pdiloco_daemon.system.progress import live_line
+with live_line() as show:
+    print("is live:", show("[red]loss 2.5"))
+    print("p2pdiloco:" + "x" * 300)
+"""
+
+
+def on_a_terminal(term: str) -> str:
+    ours, theirs = pty.openpty()
+    env = os.environ | {"TERM": term, "COLUMNS": "80"}
+    with subprocess.Popen([sys.executable, "-c", LIVE], stdout=theirs, stderr=theirs, env=env):
+        os.close(theirs)
+        output = b""
+        with open(ours, "rb", buffering=0) as terminal, suppress(OSError):
+            while data := terminal.read(4096):
+                output += data
+    return output.decode()
+
+
+def test_a_live_line_stays_below_whole_lines_and_leaves_the_cursor_alone() -> None:
+    output = on_a_terminal("xterm")
+    assert "is live: True" in output and f"p2pdiloco:{'x' * 300}\r\n[red]loss 2.5" in output
+    assert "\x1b[?25l" not in output[output.index("\x1b[?25h") :]
+    assert output.index("\x1b[?25h") < output.index("is live")
+
+
+def test_a_dumb_terminal_has_no_live_line() -> None:
+    assert on_a_terminal("dumb") == f"is live: False\r\np2pdiloco:{'x' * 300}\r\n"

@@ -1,0 +1,88 @@
+"""A peer's loss, progress and time left, as one line in its terminal or its log."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+
+from p2pdiloco.display import printable, rough_duration
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
+from p2pdiloco_daemon.status.view import NodeState, Status
+from p2pdiloco_daemon.system.progress import live_line
+
+LOOK_S = 1.0
+LOG_EVERY_S = 30.0
+"""A day of these lines takes 300 kB."""
+LOG_NEWS_S = 5.0
+"""A change of what the peer is doing is logged sooner, but no more often than this."""
+
+_AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
+
+logger = logging.getLogger(__name__)
+
+
+async def show_progress(read_status: Callable[[], Status]) -> None:
+    """Keeps the line current on a terminal, and elsewhere logs it now and then."""
+    now = asyncio.get_running_loop().time
+    logged, logged_at, logged_activity = "", now(), None
+    with live_line() as show:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            status = read_status()
+            line = line_of(status)
+            activity = [each.cause for each in status.findings], _is_at_work(status)
+            pause_s = LOG_EVERY_S if activity == logged_activity else LOG_NEWS_S
+            if not show(line) and line not in ("", logged) and now() >= logged_at + pause_s:
+                logger.info("%s", line)
+                logged, logged_at, logged_activity = line, now(), activity
+
+
+def line_of(status: Status) -> str:
+    """Returns the figures while there is training, else the sentence, and nothing at the end."""
+    if status.state is NodeState.FINISHED:
+        return ""
+    if not _is_at_work(status):
+        return printable(status.sentence)
+    labels = ", ".join(each.label for each in status.findings)
+    return f"{labels}: {', '.join((*_progress(status), *losses_of(status), *_swarm(status)))}"
+
+
+def losses_of(status: Status) -> Iterator[str]:
+    """Yields the newest figures that say how good the model is."""
+    if status.overview:
+        if curve := status.overview.evaluation.curve:
+            yield f"held-out loss {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
+    elif status.learning:
+        if status.learning.reward is not None:
+            yield f"reward {status.learning.reward:.3f}"
+    elif status.learner.loss is not None:
+        yield f"training loss {status.learner.loss:.3f} at step {status.learner.step:,}"
+
+
+def _is_at_work(status: Status) -> bool:
+    has_speed = (status.overview or status.learner).tokens_per_s
+    return bool(has_speed) and any(each.cause in _AT_WORK for each in status.findings)
+
+
+def _progress(status: Status) -> Iterator[str]:
+    if (done := status.completion) is None:
+        return
+    if done.percent is None or not done.end_tokens:
+        yield f"{plural(done.tokens_merged, status.run.unit)} merged"
+        return
+    yield f"{done.percent:g} %"
+    left_s, speed = done.left_s, _speed(status)
+    if left_s is None and speed and status.merges_total < JUMPS_NEEDED * len(status.fragments):
+        left_s = (done.end_tokens - done.tokens_merged) / speed  # the merges give no rate yet
+    yield "time left unknown" if left_s is None else f"{rough_duration(left_s)} left"
+
+
+def _swarm(status: Status) -> Iterator[str]:
+    yield plural(sum(each.alive for each in status.members), "member")
+    if status.overview:
+        yield f"{_speed(status):,.0f} {status.run.unit}s/s"
+
+
+def _speed(status: Status) -> float:
+    return sum(each.tokens_per_s or 0.0 for each in status.members if each.alive)

@@ -1,0 +1,93 @@
+"""The line that a member and the first peer keep in their terminal or log."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.progress_line import line_of, show_progress
+from tests.daemon.node.test_run_status import first_peer
+from tests.daemon.status.test_view import status
+
+QUARTER = whole_run.Completion(
+    tokens_merged=1000, end_tokens=4000, percent=25.0, tokens_per_s=10, left_s=300, words=""
+)
+
+
+def member(step: int = 7, **changes: object) -> view.Status:
+    training = replace(
+        status(),
+        completion=QUARTER,
+        learning=None,
+        learner=view.Learner(step=step, loss=2.5, tokens_per_s=50),
+        members=[view.Member(peer=each, name="", tokens_per_s=50) for each in "ab"],
+    )
+    return replace(training, **changes)
+
+
+def waiting(sentence: str = "Waiting for bob.") -> view.Status:
+    return member(sentence=sentence, findings=[Finding.of(Cause.LEARNER_STARTING, sentence)])
+
+
+def test_a_member_shows_progress_time_left_and_loss() -> None:
+    line = "Training: 25 %, 5 min left, training loss 2.500 at step 7, 2 members"
+    assert line_of(member()) == line
+
+
+def test_the_first_peer_shows_the_held_out_loss_and_the_speed() -> None:
+    line = line_of(first_peer().reporter.status())
+    assert line.startswith("Following: 25 %, ")
+    assert line.endswith(" left, held-out loss 2.500, 2 members, 200 tokens/s")
+
+
+def test_the_speeds_give_the_time_left_only_until_the_merges_could() -> None:
+    unknown = replace(QUARTER, left_s=None)
+    assert "30 s left" in line_of(member(completion=unknown, merges_total=0))
+    assert "time left unknown" in line_of(member(completion=unknown, merges_total=100))
+
+
+def test_a_run_without_an_end_counts_and_an_rl_run_has_a_reward() -> None:
+    endless = replace(QUARTER, end_tokens=None, percent=None, left_s=None)
+    line = line_of(member(completion=endless, learning=view.Learning(reward=0.5)))
+    assert line == "Training: 1,000 tokens merged, reward 0.500, 2 members"
+
+
+def test_a_problem_is_named_beside_the_figures() -> None:
+    findings = [Finding.of(cause, "") for cause in (Cause.DISK_FULL, Cause.TRAINING)]
+    assert line_of(member(findings=findings)).startswith("Disk full, Training: 25 %")
+
+
+def test_without_training_it_is_the_sentence_and_at_the_end_nothing() -> None:
+    assert line_of(waiting("Waiting for\x1b[2J.")) == "Waiting for [2J."
+    assert line_of(member(learner=view.Learner())) == status().sentence
+    assert line_of(member(state=view.NodeState.FINISHED)) == ""
+
+
+def logged(caplog: pytest.LogCaptureFixture, at: Callable[[int], view.Status]) -> list[str]:
+    """The log of 100 s, in which the status is a function of the second."""
+
+    async def main() -> None:
+        now = asyncio.get_running_loop().time
+        started = now()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(100):
+                await show_progress(lambda: at(round(now() - started)))
+
+    with caplog.at_level(logging.INFO):
+        run_virtual(main())
+    return caplog.messages
+
+
+def test_a_log_gets_news_soon_and_figures_twice_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+    lines = logged(caplog, lambda s: waiting() if s < 20 else member(step=s))
+    assert lines == ["Waiting for bob.", *(line_of(member(step=s)) for s in (20, 50, 80))]
+
+
+def test_a_log_gets_no_line_twice(caplog: pytest.LogCaptureFixture) -> None:
+    assert logged(caplog, lambda _: waiting()) == ["Waiting for bob."]
