@@ -11,34 +11,38 @@ Settings are tuned on seed 0. Seeds 1 to 3 are reported, and seed 1 alone from 1
     python -m benchmarks.worth 4-at-250 gossip     these cells and their ladder
     python -m benchmarks.worth 4-at-250 --try inner.batch_size=8        seed 0, not stored
     python -m benchmarks.worth --try-rung text 4 8 1.5                  the same for a rung
+
+The cells `lora-...` fine-tune (`benchmarks.convergence.adapter_cells`), and need GSM8K's training
+set as JSON lines. Their figure is the speed-up: the time in which one tuned machine reaches the
+swarm's loss, interpolated in the same way, over the time until a member has the final model.
+
+    python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --defaults 0.3
+    python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
 """
 
 import argparse
 import fcntl
 import json
-import math
 import statistics
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from benchmarks.convergence import worth_plot, worth_runs
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, ALONE, LEARNING_RATE, Alone
+from benchmarks.convergence.adapter_report import adapter_report, alone_name, arm_name, worth
+from benchmarks.convergence.adapter_runs import AdapterJob
 from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
+from p2pdiloco.spec import DEFAULTS
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 ONE_SEED_FROM = 16
-
-
-def worth(loss: float, ladder: Mapping[int, float]) -> float:
-    """Beyond the ends of the ladder, its first or last step is continued."""
-    steps = list(pairwise(sorted(ladder.items())))
-    (k, above), (more, below) = next((s for s in steps if loss >= s[1][1]), steps[-1])
-    return k * math.pow(more / k, (above - loss) / (above - below))
+CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"
 
 
 def ladder_of(stored: Mapping[str, Any], job: str) -> dict[int, float]:
@@ -74,6 +78,7 @@ def report(stored: Mapping[str, Any]) -> str:
             table((*columns, "merges", "commit"), rows),
             "Tuned data parallel:",
             table(("job", "machines", "loss", "seeds", "batch of each", "factor on rates"), rungs),
+            *adapter_report(stored),
         ]
     )
 
@@ -133,7 +138,11 @@ def _arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(CELLS))
+    known = [*CELLS, *ADAPTER_CELLS]
+    parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(known))
+    parser.add_argument("--gsm8k", type=Path, metavar="FILE", help="for the cells lora-...")
+    parser.add_argument("--defaults", nargs="+", default=[DEFAULTS], help="their recipes")
+    parser.add_argument("--cache", type=Path, default=CACHE, help="keeps their pretrained model")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--only", choices=("ladder", "swarm"))
     parser.add_argument("--report", action="store_true", help="only write what is stored")
@@ -141,9 +150,36 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--try-rung", nargs=4, metavar=("JOB", "MACHINES", "BATCH", "FACTOR"))
     parser.add_argument("--output", type=Path, default=RESULTS / "worth")
     arguments = parser.parse_args()
-    if unknown := set(arguments.cells) - CELLS.keys():
-        parser.error(f"there is no cell {min(unknown)}; choose from {', '.join(CELLS)}")
+    if unknown := set(arguments.cells) - set(known):
+        parser.error(f"there is no cell {min(unknown)}; choose from {', '.join(known)}")
+    adapts = ADAPTER_CELLS.keys() & arguments.cells or "lora" in (arguments.try_rung or ())
+    if (adapts or arguments.gsm8k) and not (arguments.gsm8k and arguments.gsm8k.is_file()):
+        parser.error("the cells lora-... need --gsm8k FILE, with GSM8K's training set")
+    arguments.cells = arguments.cells or (known if arguments.gsm8k else list(CELLS))
     return arguments
+
+
+def _tried(arguments: argparse.Namespace) -> dict[str, Any]:
+    pairs = (each.split("=", 1) for each in arguments.settings)
+    return {key: json.loads(value) for key, value in pairs}
+
+
+def _measure_adapters(arguments: argparse.Namespace, job: AdapterJob, name: str) -> None:
+    cell, output = ADAPTER_CELLS[name], arguments.output
+    steps = cell.steps * sum(cell.speeds)
+    if arguments.settings is not None:
+        for defaults in arguments.defaults:
+            spec = job.spec(steps, TUNING_SEED, defaults, _tried(arguments))
+            print(arm_name(name, defaults), _tried(arguments), job.swarm(cell, spec), flush=True)
+        return
+    for seed in arguments.seeds:
+        for length, alone in ALONE.items() if arguments.only != "swarm" else ():
+            run = partial(job.alone, length, alone, seed)
+            _measure(output, alone_name(length), seed, run, {"alone": alone})
+        for defaults in arguments.defaults if arguments.only != "ladder" else ():
+            spec = job.spec(steps, seed, defaults, {})
+            run = partial(job.swarm, cell, spec)
+            _measure(output, arm_name(name, defaults), seed, run, {"spec": spec, "cell": cell})
 
 
 def main() -> None:
@@ -152,16 +188,23 @@ def main() -> None:
     if arguments.report:
         _write_report(arguments.output)
         return
+    adapters = AdapterJob(arguments.gsm8k, arguments.cache)
     if arguments.try_rung:
         name, k, batch, factor = arguments.try_rung
+        if name == "lora":
+            alone = Alone(int(batch), float(factor) * LEARNING_RATE)
+            print(name, k, adapters.alone(int(k), alone, TUNING_SEED))
+            return
         rung = Rung(int(batch), float(factor))
         print(name, k, worth_runs.data_parallel(JOBS[name], int(k), rung, TUNING_SEED))
         return
-    for name in arguments.cells or CELLS:
+    for name in arguments.cells:
+        if name in ADAPTER_CELLS:
+            _measure_adapters(arguments, adapters, name)
+            continue
         cell, job = CELLS[name], JOBS[CELLS[name].job]
         if arguments.settings is not None:
-            pairs = (each.split("=", 1) for each in arguments.settings)
-            settings = {key: json.loads(value) for key, value in pairs}
+            settings = _tried(arguments)
             print(name, settings, worth_runs.swarm(cell, TUNING_SEED, settings), flush=True)
             continue
         for k, rung in job.ladder.items() if arguments.only != "swarm" else ():

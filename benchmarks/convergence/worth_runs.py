@@ -22,7 +22,7 @@ FIRST_PEER = "first peer"
 LOOK_S = 0.25
 TIME_SHARE_MAX = 3.0
 """A swarm that has not ended after this multiple of its time has failed."""
-_SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
+SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
 """The nodes sync every merge to disk, which would take a fifth of the time."""
 
 
@@ -55,7 +55,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     ]
     uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else FIRST_PEER_MBIT_S
     members.append(Member(FIRST_PEER, None, uplink_mbit_s=uplink))
-    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=_SCRATCH) as directory:
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory:
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), seed)
 
         async def scenario() -> dict[str, Any]:
@@ -84,10 +84,15 @@ def swarm_spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
     tokens = job.tokens * sum(cell.speeds)
     counted = tokens / job.example_tokens if draft.data_format == "images" else tokens
     tree = draft.model_dump(exclude_unset=True) | {"end": {"tokens": round(counted)}}
-    tree["defaults"] = "0.3"
-    for path, value in {**cell.settings, **settings}.items():
+    return with_settings(tree | {"defaults": "0.3"}, {**cell.settings, **settings})
+
+
+def with_settings(draft: Mapping[str, Any], settings: Mapping[str, Any]) -> RunSpec:
+    """Resolves a draft's tables, after setting keys like "sync.wire"."""
+    tree = copy.deepcopy(dict(draft))
+    for path, value in settings.items():
         table, key = path.split(".")
-        tree.setdefault(table, {})[key] = value
+        tree.setdefault(table, {})[key] = tuple(value) if isinstance(value, list) else value
     return with_defaults(RunSpec(**tree))
 
 

@@ -9,7 +9,7 @@ import asyncio
 import math
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar, cast
@@ -81,6 +81,11 @@ class VirtualNetwork:
     links: dict[str, Link] = field(default_factory=dict)
     latency_s: float = 0.02
     """One way."""
+    payload_scale: float = 1.0
+    """Each byte of a contribution, merge or state weighs this many, and the nodes plan for that. A
+    toy thus stands for a large model."""
+    relay: str | None = None
+    """All traffic between other peers leaves through this one's uplink too."""
     hung: set[str] = field(default_factory=set)
     """Nothing arrives from or at these peers."""
     state_chunk_s: dict[str, float] = field(default_factory=dict)
@@ -92,7 +97,7 @@ class VirtualNetwork:
 
     async def request(self, me: str, peer: str, num_bytes: int = 0) -> None:
         """Carries a request to `peer`, or raises Unreachable."""
-        await self._link(me).carry(num_bytes, self._link(peer))
+        await self._carry(me, peer, num_bytes)
         await asyncio.sleep(self.latency_s)
         if self.hung & {me, peer}:
             await asyncio.sleep(MESSAGE_TIMEOUT_S)
@@ -102,8 +107,19 @@ class VirtualNetwork:
 
     async def respond(self, me: str, peer: str, num_bytes: int = 0) -> None:
         """Carries the response of `peer` back."""
-        await self._link(peer).carry(num_bytes, self._link(me))
+        await self._carry(peer, me, num_bytes)
         await asyncio.sleep(self.latency_s)
+
+    def weight_of(self, payload: Sized) -> int:
+        return round(len(payload) * self.payload_scale)
+
+    async def _carry(self, sender: str, receiver: str, num_bytes: int) -> None:
+        if self.relay is None or self.relay in (sender, receiver):
+            await self._link(sender).carry(num_bytes, self._link(receiver))
+            return
+        async with asyncio.TaskGroup() as hops:  # a relay passes bytes on as they come
+            for one, other in ((sender, self.relay), (self.relay, receiver)):
+                hops.create_task(self._link(one).carry(num_bytes, self._link(other)))
 
     def _link(self, peer: str) -> Link:
         return self.links.get(peer) or Link()
@@ -173,14 +189,14 @@ class VirtualExchange(Exchange):
             self._network.state_chunks[self.me] += 1
         chunk.place[:] = body[chunk.start : chunk.start + len(chunk.place)]
         chunk.progress(len(chunk.place))
-        await self._network.respond(self.me, donor, len(chunk.place))
+        await self._network.respond(self.me, donor, self._network.weight_of(chunk.place))
 
     async def _pulled(self, peer: str, found: Payload | None, max_bytes: int) -> Payload:
         if found is None:
             raise Refused(peer, 404, "not kept here")
         if len(found.payload) > max_bytes:
             raise PeerError(f"{peer} announces {len(found.payload)} bytes")
-        await self._network.respond(self.me, peer, len(found.payload))
+        await self._network.respond(self.me, peer, self._network.weight_of(found.payload))
         return found
 
 

@@ -10,7 +10,7 @@ import hashlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -255,6 +255,13 @@ class VirtualSwarm:
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
         node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
+        if (payloads := node.state.config.adaptive) and (scale := self.network.payload_scale) != 1:
+            weighed = replace(
+                payloads,
+                num_values=round(scale * payloads.num_values),
+                num_embedding_values=round(scale * payloads.num_embedding_values),
+            )
+            node.state.config = replace(node.state.config, adaptive=weighed)
         node.state.rng.seed(identity.peer_id)
         rate = member.uplink_mbit_s * 1e6 / 8
         node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6

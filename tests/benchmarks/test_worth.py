@@ -1,12 +1,17 @@
 """The metric of `benchmarks.worth`, and the links that its swarms run on."""
 
 import asyncio
+import json
+from pathlib import Path
 
 import pytest
 
+from benchmarks.convergence.adapter_cells import AdapterCell, Alone
+from benchmarks.convergence.adapter_report import speed_up
+from benchmarks.convergence.adapter_runs import AdapterJob
 from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_clock import run_virtual
-from benchmarks.harness.virtual_network import GOODPUT, Link
+from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork
 from benchmarks.worth import report, worth, worth_of
 
 LADDER = {1: 1.4, 2: 1.3, 4: 1.24}
@@ -40,3 +45,28 @@ def test_transfers_share_an_uplink_and_do_not_exceed_it() -> None:
 
     large, small = run_virtual(ends())
     assert large == pytest.approx(11 / GOODPUT, rel=0.01) and 1.5 < small < 2.5
+
+
+def test_a_speed_up_counts_the_time_to_the_final_model() -> None:
+    cell, ladder = AdapterCell(1, steps=100), {100: 2.4, 200: 2.3, 400: 2.2}
+    runs = ({"loss": 2.2, "time_share": share} for share in (1, 1.25))
+    assert [speed_up(run, cell, ladder) for run in runs] == pytest.approx([4, 3.2])
+
+
+def test_relayed_transfers_share_the_uplink_of_the_relay() -> None:
+    async def end(relay: str | None) -> float:
+        network = VirtualNetwork(links={name: Link(rate=1e5) for name in "abr"}, relay=relay)
+        await asyncio.gather(network.respond("a", "b", 10**6), network.respond("b", "a", 10**6))
+        return asyncio.get_running_loop().time()
+
+    assert run_virtual(end("r")) == pytest.approx(2 * run_virtual(end(None)), rel=0.02)
+
+
+def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path) -> None:
+    rows = ({"question": f"What is {n} + {n}?", "answer": f"#### {2 * n}"} for n in range(7000))
+    (tmp_path / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    job = AdapterJob(tmp_path / "sums.jsonl", tmp_path, pretraining_steps=1)
+    cell = AdapterCell(1, speeds=(1.0, 1.0), steps=12, is_relayed=True)
+    run = job.swarm(cell, job.spec(24, 0, "0.3", {}))
+    assert run["loss"] < job.alone(1, Alone(4, 5e-3), 0)["loss"] and not run["named"]
+    assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn

@@ -1,0 +1,54 @@
+"""The cells of `benchmarks.worth` in which members at home fine-tune with LoRA.
+
+A Llama of 0.12 M that was pretrained on the Bible learns GSM8K, with the default adapter. A step of
+the default batch takes a second. Each byte of a payload weighs as much as it would for rank 8 on a
+model of 8 B, and the nodes plan for that size. The first peer is at home too.
+"""
+
+from dataclasses import dataclass
+
+REAL_VALUES = 21_000_000
+"""The size of the adapter that the links carry."""
+BATCH_SIZE, STEP_S = 4, 1.0
+LEARNING_RATE = 5e-3
+"""The spec's rate in every cell. It is the best for one machine and 600 steps."""
+
+
+@dataclass(frozen=True)
+class AdapterCell:
+    """The members have the time in which the fastest makes `steps` steps."""
+
+    goal: float
+    speeds: tuple[float, ...] = (1.0,) * 4
+    uplink_mbit_s: float = 20.0
+    steps: int = 600
+    is_relayed: bool = False
+    """Whether all traffic between members passes through the first peer."""
+
+
+@dataclass(frozen=True)
+class Alone:
+    """The settings of one machine that trains without a swarm."""
+
+    batch_size: int
+    learning_rate: float
+
+
+ADAPTER_CELLS = {
+    "lora-4-at-20": AdapterCell(2.8),
+    "lora-4-at-5": AdapterCell(2.2, uplink_mbit_s=5),
+    "lora-8-at-20": AdapterCell(4, speeds=(1.0,) * 8),
+    "lora-short": AdapterCell(2.2, steps=150),
+    "lora-4-at-340": AdapterCell(3.2, uplink_mbit_s=340),
+    "lora-unequal": AdapterCell(1.5, speeds=(1.0, 0.5, 0.25, 0.25)),
+    "lora-relayed": AdapterCell(2, is_relayed=True),
+}
+
+ALONE = {
+    150: Alone(4, 5e-3),
+    300: Alone(4, 5e-3),
+    600: Alone(4, 5e-3),
+    1200: Alone(4, 5e-3),
+    2400: Alone(4, 5e-3),
+}
+"""By its time in steps of the default batch."""

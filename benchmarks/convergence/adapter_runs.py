@@ -1,0 +1,170 @@
+"""One run of the cells in `adapter_cells`: a machine alone, or a swarm up to its final model."""
+
+import copy
+import json
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from safetensors.torch import load_model, save_model
+
+from benchmarks.convergence.adapter_cells import (
+    BATCH_SIZE,
+    LEARNING_RATE,
+    REAL_VALUES,
+    STEP_S,
+    AdapterCell,
+    Alone,
+)
+from benchmarks.convergence.tasks_runs import install
+from benchmarks.convergence.tasks_text import DENSE, LENGTH, TextWorkload
+from benchmarks.convergence.worth_runs import FIRST_PEER, SCRATCH, until_the_end, with_settings
+from benchmarks.harness.unsigned_run import with_layout_of
+from benchmarks.harness.virtual_network import GOODPUT
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.bandwidth.relay_share import RelayLoad, tightest_share
+from p2pdiloco.learn.evaluate import held_out_loss
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, split_text
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.quorum import timing
+from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+
+PRETRAINING_BATCH_SIZE = 16
+
+
+@dataclass
+class AdapterJob:
+    """`data` has GSM8K's training set as JSON lines. The pretrained model is kept in `cache`."""
+
+    data: Path
+    cache: Path
+    pretraining_steps: int = 1000
+
+    def alone(self, steps: int, settings: Alone, seed: int) -> dict[str, Any]:
+        """Trains for the time of so many steps of the default batch."""
+        keys = {f"inner.{key}": value for key, value in vars(settings).items()}
+        spec, [trainer] = self._trainers(self.spec(steps, seed, "0.3", keys), ["m0"])
+        _train(trainer, spec, steps * BATCH_SIZE // settings.batch_size)
+        return {"loss": self._loss(trainer), **vars(settings)}
+
+    def swarm(self, cell: AdapterCell, spec: RunSpec) -> dict[str, Any]:
+        names = [f"m{i}" for i in range(len(cell.speeds))]
+        spec, trainers = self._trainers(spec, names)
+        step_s = STEP_S * spec.inner.batch_size / BATCH_SIZE
+        uplink = _announced_mbit_s(cell, names, names[0])
+        members = [
+            Member(name, trainer, step_s / speed, uplink_mbit_s=uplink)
+            for name, trainer, speed in zip(names, trainers, cell.speeds, strict=True)
+        ]
+        members.append(_first_peer(cell, names))
+        with (
+            tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
+            patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / self._scale),
+        ):
+            nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
+            nodes.network.payload_scale = self._scale
+            nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
+
+            async def scenario() -> dict[str, Any]:
+                nodes.start(*members)
+                facts = await until_the_end(nodes, names[0], cell.steps * STEP_S)
+                install(trainers[0], [each.copy() for each in nodes.anchors(names[0])])
+                return facts
+
+            facts = nodes.play(scenario)
+        return {"loss": self._loss(trainers[0]), **facts}
+
+    @staticmethod
+    def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
+        """Returns the spec of a run that ends after so many steps of all its members."""
+        tree = {
+            "name": "adapter",
+            "defaults": defaults,
+            "seed": seed,
+            "model": {"checkpoint": "base"},
+            "adapter": {},
+            "data": {"sequence_length": LENGTH},
+            "inner": {"learning_rate": LEARNING_RATE},
+            "end": {"tokens": round(steps * BATCH_SIZE * LENGTH)},
+        }
+        return with_settings(tree, settings)
+
+    def _trainers(self, draft: RunSpec, names: list[str]) -> tuple[RunSpec, list[InnerLoop]]:
+        model = self._adapted(draft)
+        spec = with_layout_of(model, draft)
+        streams = (TextStream(self._text, LENGTH, spec.seed, name) for name in names)
+        fragments = fragments_of(spec)
+        return spec, [InnerLoop(copy.deepcopy(model), s, spec.inner, fragments) for s in streams]
+
+    def _adapted(self, spec: RunSpec) -> torch.nn.Module:
+        assert spec.adapter
+        add_adapter(model := copy.deepcopy(self._base), spec.adapter, spec.seed)
+        return model
+
+    def _loss(self, trainer: InnerLoop) -> float:
+        return round(held_out_loss(trainer.model, self._text, LENGTH, BLOCK_BYTES // LENGTH - 1), 4)
+
+    @cached_property
+    def _scale(self) -> float:
+        """The weight of a payload's byte. It follows from rank 8, so a higher rank costs more."""
+        model = self._adapted(self.spec(1, 0, "0.3", {}))
+        return REAL_VALUES / sum(p.numel() for p in model.parameters() if p.requires_grad)
+
+    @cached_property
+    def _text(self) -> Text:
+        rows = map(json.loads, self.data.read_text().splitlines())
+        text = "".join(f"{row['question']}\n{row['answer']}\n\n" for row in rows)
+        return split_text(text.encode(), ByteTokenizer())
+
+    @cached_property
+    def _base(self) -> torch.nn.Module:
+        workload = TextWorkload(DENSE)
+        tree = workload.draft(0).model_dump(exclude_unset=True) | {"defaults": "0.3"}
+        spec = with_settings(tree, {"inner.batch_size": PRETRAINING_BATCH_SIZE})
+        model, path = workload.model(spec), self.cache / f"bible-{self.pretraining_steps}"
+        if not path.exists():
+            trainer = workload.trainer(model, with_layout_of(model, spec), ["a"])
+            _train(trainer, spec, self.pretraining_steps)
+            self.cache.mkdir(parents=True, exist_ok=True)
+            save_model(model, str(unfinished := path.with_suffix(".tmp")))
+            unfinished.replace(path)
+        load_model(model, path)
+        return model
+
+
+def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:
+    peaks = spec.inner.learning_rate, spec.inner.muon_learning_rate
+    for step in range(steps):
+        trainer.set_peaks(*(peak * decay_at(step, steps) for peak in peaks))
+        trainer.step()
+
+
+def _first_peer(cell: AdapterCell, names: list[str]) -> Member:
+    """As a relay it announces its own part, and has its whole uplink for what it passes on."""
+
+    def announce(shell: NodeShell) -> None:
+        shell.node.state.uplink_mb_s = GOODPUT * _announced_mbit_s(cell, names, FIRST_PEER) / 8
+
+    member = Member(FIRST_PEER, None, uplink_mbit_s=cell.uplink_mbit_s)
+    return replace(member, tamper=announce) if cell.is_relayed else member
+
+
+def _announced_mbit_s(cell: AdapterCell, names: list[str], me: str) -> float:
+    """Returns the uplink, or the share of the relay's to which a daemon would hold itself."""
+    if not cell.is_relayed:
+        return cell.uplink_mbit_s
+    uplink, others = cell.uplink_mbit_s * 1e6 / 8, {FIRST_PEER, *names} - {me}
+    load = RelayLoad(uplink=uplink, users=frozenset(names), is_dedicated=False)
+    routes = {peer: [] if FIRST_PEER in (me, peer) else [FIRST_PEER] for peer in others}
+    share = tightest_share(me, uplink, {FIRST_PEER: load}, routes)
+    return (share.rate if share else uplink) * 8 / 1e6
