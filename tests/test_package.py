@@ -13,10 +13,21 @@ from hatchling.builders.sdist import SdistBuilder
 from hatchling.builders.wheel import WheelBuilder
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("p2pdiloco", "daemon/p2pdiloco_daemon", "bootstrap/p2pdiloco_bootstrap")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+REQUIREMENTS = [
+    Requirement(line)
+    for lines in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+    for line in lines
+]
+PINS = dict(re.findall(r"^(\S+)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
+PRIVATELY_USED = (
+    *("aiohttp", "bitsandbytes", "datasets", "hivemind"),
+    *("huggingface-hub", "peft", "tensorboardx", "transformers"),
+)
 IMPORT = re.compile(r"^(?:from (\w+)[\w.]* import |import (\w+))", re.MULTILINE)
 
 
@@ -51,6 +62,23 @@ def test_the_wheel_has_the_command_and_the_licence(wheel: dict[str, bytes]) -> N
     info = f"p2pdiloco-{PROJECT['version']}.dist-info"
     assert b"p2pdiloco = p2pdiloco_daemon.cli.main:main" in wheel[f"{info}/entry_points.txt"]
     assert f"{info}/licenses/LICENSE" in wheel
+
+
+@pytest.mark.parametrize("name", PRIVATELY_USED)
+def test_a_library_whose_private_parts_we_use_ends_at_the_tested_minor(name: str) -> None:
+    tested = Version(PINS[name])
+    allowed = next(each for each in REQUIREMENTS if each.name == name).specifier
+    assert tested in allowed and f"{tested.major}.{tested.minor + 1}" not in allowed
+
+
+def test_the_pins_are_versions_that_users_may_get() -> None:
+    assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
+
+
+def test_messages_and_pages_ask_for_the_vllm_of_the_extra() -> None:
+    paths = [path for top in (*PACKAGES, "docs") for path in (ROOT / top).rglob("*.[pm][yd]")]
+    asked = {found for path in paths for found in re.findall(r"vllm>=[\d.,<]+", path.read_text())}
+    assert asked == set(PROJECT["optional-dependencies"]["vllm"])
 
 
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:

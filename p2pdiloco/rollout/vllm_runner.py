@@ -43,7 +43,7 @@ try:
 except ImportError as error:
     raise UserError(
         f"the rollout backend vllm cannot be loaded ({error}); install it with"
-        f" {install_command('vllm>=0.32,<0.34')}, or choose the backend torch"
+        f" {install_command('vllm>=0.36,<0.37')}, or choose the backend torch"
     ) from error
 
 CAN_DRAFT = find_spec("arctic_inference") is not None

@@ -16,6 +16,5 @@ def require_backend(backend: str) -> None:
     if backend == VLLM and find_spec("vllm") is None:
         raise UserError(
             "--rollout-backend vllm needs vLLM, which is not installed: "
-            f"{install_command('vllm>=0.32,<0.34')}; that downgrades transformers, so then run "
-            f"{install_command('transformers>=5.24,<6')}"
+            f"{install_command('vllm>=0.36,<0.37')}"
         )

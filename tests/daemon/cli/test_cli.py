@@ -341,8 +341,7 @@ def test_a_backend_that_is_not_installed_is_refused_before_anything_else(
 ) -> None:
     monkeypatch.setattr(backends, "find_spec", lambda name: None)
     words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
-    assert " -m pip install 'vllm>=0.32,<0.34';" in words
-    assert words.endswith(" -m pip install 'transformers>=5.24,<6'")
+    assert words.endswith(" -m pip install 'vllm>=0.36,<0.37'")
     assert not (tmp_path / "node").exists()
 
 
