@@ -23,6 +23,7 @@ from p2pdiloco.protocol import (
     verdicts,
 )
 from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.common_start import CommonStart
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
@@ -82,8 +83,10 @@ class Node:
             Ledger(num),
             Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
             orders=orders,
+            awaits_start=config.wait_for > 0 and not (saved and saved.get("started")),
         )
         self.strategy = strategy(self.state)
+        self.start = CommonStart(self.state)
         self.ending = Ending(self.state, self.strategy)
         self.dealer = config.deck and Dealer(self.state, config.deck, self.strategy)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
@@ -109,7 +112,9 @@ class Node:
             self.ending.update()
             if state.config.autoscales and state.is_ending != was_ending:
                 self.strategy.heartbeats.deadline = now  # the last rounds wait for this news
-            standstill.watch(state, event, self.strategy.holds_learner)
+            if self.start.update(self.strategy.heartbeats.is_due):
+                self.strategy.heartbeats.deadline = now
+            standstill.watch(state, event, self.strategy.holds_learner or state.awaits_start)
             learner.follow_amendments(state)
             if isinstance(event, _STEERING_EVENTS):
                 steering.steer(state, self.strategy.tokens_merged)
@@ -174,6 +179,7 @@ class Node:
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
         later["several_invites"] = state.has_several_invites
+        later["started"] = state.config.wait_for > 0 and not state.awaits_start
         later["read"] = self.dealer.save() if self.dealer else []
         return saved | {key: value for key, value in later.items() if value}
 
@@ -236,6 +242,8 @@ class Node:
                 state.refuse(reason, peer)
             case events.OrdersFound(orders):
                 self._orders_found(orders)
+            case events.InvitesListed():
+                self.start.invites = event
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():

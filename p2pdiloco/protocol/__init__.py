@@ -2,6 +2,7 @@
 
 actions        The actions that a node asks its shell to carry out.
 backoff        Exponential backoff for each peer.
+common_start   Holds the learner before its first step, until enough members are ready.
 credentials    Ties a node's key to the invite that it has joined with.
 dealer         Deals out the training data, so that an epoch shows each example once.
 deck           The order of the data that all members share, as endless numbered blocks.

@@ -3,7 +3,8 @@
 Each is named in the past tense. The shell or the simulator makes them.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
@@ -212,6 +213,14 @@ class OrdersFound:
 
 
 @dataclass(frozen=True, slots=True)
+class InvitesListed:
+    """At the first peer: the names of the members' invites, and of those that nobody has used."""
+
+    names: Mapping[PeerId, str] = field(default_factory=dict)
+    unused: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class MergeFailed:
     """Answers MergeRound or MergeGroup."""
 
@@ -384,6 +393,6 @@ MergeEvent = RoundMerged | GroupMerged | MergeFailed
 QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | DispatcherIdle
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
-PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened
+PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed
 LocalEvent = Woke | ClockRead | MachineMeasured | OrdersFound | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

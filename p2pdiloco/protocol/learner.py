@@ -24,7 +24,7 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 def learner_started(node: CoreState) -> None:
     node.learner_alive, node.steering = True, SteerLearner()
-    if node.is_ending:
+    if node.pauses_learner:
         node.do(PauseLearner(True))
     if node.amendment != Amendment():
         node.do(AmendLearner(node.amendment))

@@ -72,6 +72,13 @@ class Finish:
     kind: Literal["finish"] = "finish"
 
 
+@dataclass(frozen=True, slots=True)
+class Start:
+    """Ends the wait for members. Only a run of protocol 8 knows it."""
+
+    kind: Literal["start"] = "start"
+
+
 class Target(NamedTuple):
     """A version of one fragment, and the digest of its merge record."""
 
@@ -93,7 +100,7 @@ class Rollback:
         return min(target.version for target in self.targets)
 
 
-OrderBody = Revocation | Amendment | Finish | Rollback
+OrderBody = Revocation | Amendment | Finish | Rollback | Start
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +160,7 @@ class OrderLog:
     def __init__(self, run_id: str, owner: PeerId, verify: Verify) -> None:
         self.orders: list[Order] = []
         self.checksum = 0
-        self.has_finish = False
+        self.has_start = self.has_finish = False
         self.rollback: Order | None = None
         """The newest one."""
         self._run_id, self._owner, self._verify = run_id, owner, verify
@@ -225,6 +232,8 @@ class OrderLog:
                     self._invites.setdefault(invite, []).append((order, frozenset(kept)))
             case Amendment():
                 insort(self._amendments, order, key=lambda each: each.rank)
+            case Start():
+                self.has_start = True
             case Finish():
                 self.has_finish = True
             case Rollback():

@@ -100,6 +100,8 @@ class NodeConfig:
     """If this is set, the training data is dealt out."""
     step_tokens_max: int = TOKENS_MAX
     """The most tokens that the spec allows an inner step to have."""
+    wait_for: int = 0
+    """The nodes that must be ready before any takes its first step."""
     end_tokens: int | None = None
     decays: bool = False
     """Whether the learning rates fall to zero at the run's end."""
@@ -207,6 +209,9 @@ class CoreState:
     invite is listed."""
     audits: Counter[str] = field(default_factory=Counter)
     """This node's audits by outcome: right, false or failed."""
+    awaits_start: bool = False
+    awaited: str = ""
+    """A sentence on who is waited for. These two are kept by `common_start.py`."""
     ending_since: float | None = None
     """When this node stopped its learner for the end of the run."""
     is_drained: bool = False
@@ -251,6 +256,15 @@ class CoreState:
     @property
     def is_ending(self) -> bool:
         return self.ending_since is not None
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the learner holds the whole model, and so could step."""
+        return self.ready and all(r.installed is not None for r in self.registers)
+
+    @property
+    def pauses_learner(self) -> bool:
+        return self.awaits_start or self.is_ending
 
     def credential_of(self, peer: PeerId) -> Credential | None:
         """None for a peer that has shown none, and in a run that does not count by invite."""

@@ -86,6 +86,8 @@ class Swarm:
     """Protocol 6, with `adaptive`: the run scales its settings, and its rates decay."""
     by_invite: bool = False
     """Protocol 7, with `is_robust`: a member is an invite."""
+    wait_for: int = 0
+    """Protocol 8: the machines that must be ready before any takes a step."""
     invites: tuple[str, ...] = ()
     """Labels for the first machines. Those with the same share an invite; others have their own."""
     has_observer: bool = False

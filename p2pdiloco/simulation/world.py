@@ -24,6 +24,7 @@ from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Mach
 from p2pdiloco.simulation.owner import Owner, order_log
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP, Swarm, Trace
 from p2pdiloco.spec import (
+    COMMON_START_PROTOCOL_VERSION,
     INVITES_PROTOCOL_VERSION,
     ORDERS_PROTOCOL_VERSION,
     STEERING_PROTOCOL_VERSION,
@@ -158,6 +159,8 @@ class World(DataPlane):
         version = ORDERS_PROTOCOL_VERSION if self.swarm.takes_orders else PROTOCOL_VERSION
         if self.swarm.autoscales:
             version = STEERING_PROTOCOL_VERSION
+        if self.swarm.by_invite:
+            version = INVITES_PROTOCOL_VERSION
         return NodeConfig(
             run_id=RUN_ID,
             me=machine.name,
@@ -175,12 +178,13 @@ class World(DataPlane):
             follows_progress=self.swarm.adaptive is not None,
             contributors_max=self.swarm.contributors_max,
             rolls_out=self.swarm.rolls_out,
-            protocol_version=INVITES_PROTOCOL_VERSION if self.swarm.by_invite else version,
+            protocol_version=COMMON_START_PROTOCOL_VERSION if self.swarm.wait_for else version,
             is_robust=self.swarm.is_robust,
             by_invite=self.swarm.by_invite,
             owner=OWNER_KEY,
             credential=machine.credential,
             step_tokens_max=max(TOKENS_PER_STEP),
+            wait_for=self.swarm.wait_for,
             end_tokens=self.swarm.end_tokens,
             decays=self.swarm.autoscales,
             autoscales=self.swarm.autoscales,

@@ -9,7 +9,7 @@ from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import Section, added
 
 WAIT_FOR_MAX = 64
-"""A node counts the ready ones by their own heartbeats, of which it looks at this many."""
+"""A node counts the ready ones by their own heartbeats, which are rare in a larger swarm."""
 
 
 class SyncSpec(Section):

@@ -119,6 +119,19 @@ class Membership:
                 "name another file in start"
             )
 
+    def await_start(self) -> None:
+        """Returns once the run has started. Each wait is short, since the other ranks' time out."""
+        while self.spec.sync.wait_for and self._group.lead(self._is_held):
+            pass
+
+    def _is_held(self) -> bool:
+        leader = self.leader
+        assert leader
+        leader.is_held = not (leader.counts_steps or leader.is_finished)
+        if leader.is_held:
+            leader.wait(LOOK_S)
+        return leader.is_held
+
     @property
     def daemons(self) -> list[OwnDaemon]:
         """The daemons that this script has started."""

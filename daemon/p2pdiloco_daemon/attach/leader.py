@@ -34,6 +34,8 @@ class Leader:
     ) -> None:
         self.page_url = ""
         self.is_finished = False
+        self.is_held = False
+        """Whether the script waits for the common start of its run."""
         self.batches_tag = 0
         self._tensors = tensors
         self._link = link
@@ -52,6 +54,11 @@ class Leader:
     @property
     def has_model(self) -> bool:
         return self.is_finished or bool(self._session and self._session.server.has_model)
+
+    @property
+    def counts_steps(self) -> bool:
+        """Whether a step would count now."""
+        return bool(self._session and self._session.counts_steps)
 
     @property
     def num_merges(self) -> int:
@@ -154,10 +161,8 @@ class Leader:
                 "not merged"
             )
         elif self._problem and self._session.server.has_model:
-            self._say(
-                f"attached again, and the run's weights have replaced the last "
-                f"{self._num_unmerged} steps; status page at {self.page_url}"
-            )
+            lost = f", and the run's weights have replaced the last {self._num_unmerged} steps"
+            self._say(f"attached again{lost * (not self.is_held)}; status page at {self.page_url}")
             self._problem, self._num_unmerged = None, 0
 
     def _reattach(self) -> None:
@@ -170,7 +175,8 @@ class Leader:
     def _tell(self, problem: str) -> None:
         if problem != self._problem:
             self._problem = problem
-            self._say(f"{problem}; training goes on alone until the script can attach again")
+            meanwhile = "waiting" if self.is_held else "training goes on alone"
+            self._say(f"{problem}; {meanwhile} until the script can attach again")
 
 
 class _Session:

@@ -23,6 +23,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_match import require_own_parameters
 from p2pdiloco.models.module_state import unwrapped
 from p2pdiloco.models.sharding import reshard
+from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import AttachRequest, Membership
@@ -49,6 +50,7 @@ def attach(
     invite: str | None = None,
     *,
     start: str | os.PathLike[str] | None = None,
+    wait_for: int = 0,
     directory: str | os.PathLike[str] | None = None,
     join_options: str | Sequence[str] = (),
     bootstrap_options: str | Sequence[str] = (),
@@ -57,8 +59,8 @@ def attach(
 ) -> "Swarm":
     """Gives the model a run's weights, and from then on merges it after the optimizer's steps.
 
-    It waits for those first weights, and never for the network again. Under torch.distributed
-    every rank calls it, and together they are one learner.
+    It waits for those first weights and for the run's start, and never for the network again.
+    Under torch.distributed every rank calls it, and together they are one learner.
 
     Args:
         model: On its device and with its wrappers.
@@ -67,6 +69,8 @@ def attach(
         invite: The invite to the run.
         start: In place of an invite, the owner's spec file, such as "run.toml". It is written from
             the model unless it exists, and the run's first peer is started unless it is running.
+        wait_for: With `start`, the members that a new run waits for, this one included. The wait
+            has no time limit, and `p2pdiloco start` ends it.
         directory: The node's directory. With neither `invite` nor `start`, it names the run.
         join_options: Further flags for `p2pdiloco join`.
         bootstrap_options: Further flags for `p2pdiloco bootstrap`.
@@ -82,12 +86,17 @@ def attach(
         raise UserError("give attach either an invite or, to start a run, start; not both")
     if not (invite or start or directory):
         raise UserError('attach needs an invite, or start="run.toml" to start a run')
+    if wait_for and not start:
+        raise UserError('wait_for is the owner\'s choice, and goes with start="run.toml"')
+    if type(wait_for) is not int or not 0 <= wait_for <= WAIT_FOR_MAX:
+        raise UserError(f"wait_for takes a number from 0 to {WAIT_FOR_MAX}, got {wait_for!r}")
+    waiting = ["--wait-for", str(wait_for)] if wait_for else []
     request = AttachRequest(
         invite=find_invite(invite) if invite else None,
         start=Path(start).expanduser().absolute() if start else None,
         directory=Path(directory).expanduser().absolute() if directory else None,
         join_options=_flags(join_options),
-        bootstrap_options=_flags(bootstrap_options),
+        bootstrap_options=[*_flags(bootstrap_options), *waiting],
         timeout_s=timeout_s,
         say=say or _say_on_stderr,
     )
@@ -129,6 +138,7 @@ class Swarm:
         _OPEN.append(self)
         try:
             self._membership.join(model)
+            self._membership.await_start()
         except BaseException:
             self.close(linger=False)
             raise

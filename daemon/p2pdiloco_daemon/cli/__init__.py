@@ -35,5 +35,6 @@ rollback         `p2pdiloco rollback`: takes the run back to a state that was ke
 sample           `p2pdiloco sample DIR`: generates text or classifies with an export.
 service          `p2pdiloco service install | remove | status`: a node that starts at login.
 simulate         `p2pdiloco simulate`: goodput and uptime of a run under failures.
+start            `p2pdiloco start`: starts a run without the members that it waits for.
 status           `p2pdiloco status`: prints the state of the node on this machine.
 """

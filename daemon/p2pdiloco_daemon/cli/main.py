@@ -36,6 +36,7 @@ COMMANDS = {
     "service": "start this machine's node, first peer or relay at login",
     "invite": "owner: make an invite",
     "members": "owner: list the members and invites",
+    "start": "owner: start without the members that the run waits for",
     "revoke": "owner: shut out a member, or all who came by an invite",
     "amend": "owner: change the learning rates or the end",
     "rollback": "owner: take the run back to an earlier state",

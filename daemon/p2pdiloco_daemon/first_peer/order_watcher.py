@@ -3,14 +3,23 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.protocol.events import InvitesListed
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
 from p2pdiloco_daemon.first_peer.observer import Observer
+from p2pdiloco_daemon.first_peer.owner_files import (
+    DEFAULT_INVITE,
+    RELAY_INVITE,
+    InviteEntry,
+    is_closed,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -38,11 +47,28 @@ class OrderWatcher:
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
             peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+            if self._observer and self._observer.shell.node.state.awaits_start:
+                self._observer.shell.post(self._listed(owner_file.invites))
         if self._observer:
             await self._observer.update_registry()
         peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
+
+    def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
+        """Leaves out the invites that are meant for nobody in particular."""
+        members, orders = self._peer.registry.entries.values(), self._peer.orders
+        named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
+        names, used = {each.key: each.name for each in named}, {each.invite for each in members}
+        usable = [
+            each
+            for each in named
+            if each.expires_at > time.time() and not (orders and is_closed(orders, each.key))
+        ]
+        return InvitesListed(
+            {PeerId(each.peer): names[each.invite] for each in members if each.invite in names},
+            tuple(each.name for each in usable if each.key not in used),
+        )
 
     async def _take_orders(self, log: OrderLog) -> None:
         issued = await asyncio.to_thread(self._peer.options.owner_files.issued)

@@ -159,9 +159,11 @@ class AttachedLearner(Learner):
         return "the script has left"
 
     async def _advise(self, script: Connection[Command]) -> None:
-        advice = ScriptAdvice(self._node)
+        advice, awaited = ScriptAdvice(self._node), ""
         while True:
             await asyncio.sleep(ADVICE_PERIOD_S)
+            if awaited != (awaited := self._node.awaited) and awaited:
+                script.send(Advise(awaited))
             for text in advice.news():
                 logger.info("%s", text)  # as a warning, the script would show it twice
                 script.send(Advise(text))

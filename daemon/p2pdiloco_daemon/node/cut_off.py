@@ -47,7 +47,7 @@ async def pause_while_cut_off(
             report.paused = True
         elif before is Phase.WAITING and not context.settle.asked.is_set():
             report.paused, report.stepped_at = False, None  # or it would seem stuck
-            if not shell.node.state.is_ending:  # from then on, the core commands the learner
+            if not shell.node.state.pauses_learner:  # then the core resumes it
                 learner.resume()
         shell.tell(context.status.summary())
 

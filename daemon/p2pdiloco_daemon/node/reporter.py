@@ -184,6 +184,7 @@ class Reporter:
             condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
             is_settled=self.node.is_settled and not state.is_ending,
             ending=self.node.ending.explanation if state.is_ending else "",
+            awaited=state.awaited,
             num_fragments_held=sum(r.chain is not None for r in state.registers),
             num_fragments=len(state.registers),
             activity=self._training(learner, num_ready) if learner else self._following(),

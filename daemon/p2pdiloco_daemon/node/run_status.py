@@ -9,7 +9,7 @@ from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.gain import GainEstimate
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback
+from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback, Start
 from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
@@ -38,6 +38,8 @@ def completion(
     elif node.state.is_ending:
         left_s, speed = (0.0 if is_finished else None), None
         words += "" if percent == 100 else "; ended by the owner"
+    elif node.state.awaits_start:
+        words += "; the run has not started"
     elif not end:
         words += "; no end is set"
     elif speed:
@@ -171,6 +173,8 @@ def _describe(body: OrderBody, label: Label, unit: str) -> str:
             if body.end_tokens:
                 return f"{words} End after {body.end_tokens:,} {unit}s."
             return words if body.end_tokens is None else f"{words} The run has no end."
+        case Start():
+            return "Start without waiting for more members."
         case Finish():
             return "Finish the run."
         case Rollback():

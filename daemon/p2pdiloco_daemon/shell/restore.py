@@ -107,6 +107,7 @@ def restore_node(
         owner=signed.owner,
         step_tokens_max=spec.step_tokens_max,
         deck=deck_of(spec, identity.peer_id),
+        wait_for=spec.sync.wait_for,
         end_tokens=spec.end_tokens,
         pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
         decays=spec.inner.schedule == "linear",

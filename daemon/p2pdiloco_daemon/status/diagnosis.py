@@ -46,6 +46,8 @@ class Facts:
     is_receiving: bool = False
 
     is_settled: bool = False
+    awaited: str = ""
+    """The core's sentence, while the node is ready and waits for the common start."""
     ending: str = ""
     num_fragments_held: int = 0
     num_fragments: int = 0
@@ -123,7 +125,7 @@ def is_disk_full(error: str | None) -> bool:
 
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
 """The problems that still matter to a node that has stopped working."""
-_SERVING = (Cause.STARTING, Cause.FOLLOWING, Cause.TRAINING)
+_SERVING = (Cause.STARTING, Cause.AWAITING_START, Cause.FOLLOWING, Cause.TRAINING)
 """The states, without advice of their own, in which a peer may be relaying."""
 
 
@@ -317,6 +319,10 @@ def _going_back(facts: Facts) -> Finding | None:
     )
 
 
+def _awaiting_start(facts: Facts) -> Finding | None:
+    return Finding.of(Cause.AWAITING_START, facts.awaited) if facts.awaited else None
+
+
 def _without_training(facts: Facts) -> Finding | None:
     stopped = "Training has stopped, as asked; "
     if facts.is_settled:
@@ -372,7 +378,8 @@ def _isolated(facts: Facts) -> Finding | None:
         return None
     if _cut_off(facts):
         return None
-    trains = not (facts.learner_death or facts.learner_still_s or _waiting_for_learner(facts))
+    waits = facts.awaited or _waiting_for_learner(facts)
+    trains = not (facts.learner_death or facts.learner_still_s or waits)
     if not (facts.isolation_reason or (facts.num_silent and trains)):
         return None
     locally = f": training locally, {facts.activity_alone}, and looking for the others" * trains
@@ -439,6 +446,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _work_refused,
     _starting,
     _going_back,
+    _awaiting_start,
     _without_training,
     _cut_off,
     _waiting_for_learner,

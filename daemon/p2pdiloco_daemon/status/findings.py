@@ -41,6 +41,7 @@ class Cause(Enum):
     GOING_BACK = "going_back", "Going back", "busy", NodeState.FETCHING
     FETCHING_MODEL = "fetching_model", "Fetching", "busy", NodeState.FETCHING
     FINISHING = "finishing", "Finishing", "busy", NodeState.FINISHING
+    AWAITING_START = "awaiting_start", "Waiting to start", "busy", NodeState.STARTING
     FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING
     SETTLING = "settling", "Settling", "busy", NodeState.TRAINING
     CUT_OFF = "cut_off", "Waiting for the others", "warn", NodeState.ISOLATED

@@ -235,7 +235,7 @@ class Gossiper:
         round_ = self.rounds[register.index]
         if not self.node.ready and not (round_ and round_.stage is GossipStage.MIXING):
             return
-        if round_ is None and self.node.is_ending and not self.node.local_steps(register):
+        if round_ is None and self.node.pauses_learner and not self.node.local_steps(register):
             return
         if round_ is None or (beats and self._has_no_partners(round_)):
             round_ = self._begin(register, round_)

@@ -76,7 +76,7 @@ def started(
         num_parameters=8, tensors=tensors, state_digests=("0" * 64,), epoch_tokens=1000
     )
     security = SecuritySpec(members_only=not is_open)
-    draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security, **tables)
+    draft = RunSpec(name="a", security=security, **{"sync": SyncSpec(num_fragments=1), **tables})
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec)))
     (directory := root / "first").mkdir()
@@ -275,6 +275,20 @@ def test_finish_is_final_and_signed_once(run: Run) -> None:
     run.say("finish"), run.say("finish")
     assert "which is final" in run.say("amend", "--no-end", code=2)
     assert len(run.files.orders().orders) == 1
+
+
+def test_start_signs_nothing_in_a_run_that_does_not_wait(run: Run) -> None:
+    assert "waits for nobody" in run.say("start")
+    assert not run.files.orders().orders and run.files.signed.spec.protocol_version < 8
+
+
+def test_start_is_signed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = started(tmp_path, capsys, is_open=True, sync=SyncSpec(num_fragments=1, wait_for=2))
+    write_members(run.files.directory, MembersFile())
+    assert run.files.signed.spec.protocol_version == 8
+    assert "starts with the members that are ready" in run.say("start")
+    assert "was told to start before" in run.say("start")
+    assert run.files.orders().has_start and len(run.files.orders().orders) == 1
 
 
 def test_orders_need_the_owners_key(run: Run, tmp_path: Path) -> None:

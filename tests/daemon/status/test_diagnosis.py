@@ -65,6 +65,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
     "refusing": {"why_work_is_refused": "the lone work of invite ab is refused: too fast"},
+    "early": {"awaited": "Waiting to start: 2 of 3 members are ready."},
     "ordered": {"going_back_to": 40},
     "jumped": {"jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
     "diverged": {"jump": LossJump(loss=None, kept_version=40, kept_loss=2.0)},
@@ -95,6 +96,10 @@ state dead                 | error     | learner_dead                  | '/data/
 swarm                      | training  | training                      | with 2 other nodes
 swarm offline refused      | training  | training                      | with 2 other nodes
 swarm loading              | starting  | learner_starting              | 2 other nodes go on
+swarm loading early        | starting  | awaiting_start                | 2 of 3 members are ready
+first early                | starting  | awaiting_start                | 2 of 3 members are ready
+alone early offline        | starting  | awaiting_start isolated       | can be reached. The peers
+swarm early paused         | paused    | paused                        | Paused until 18:00.
 swarm dead                 | error     | learner_dead                  | No such file
 swarm killed               | error     | learner_dead                  | out of memory?
 swarm still                | error     | learner_stuck                 | no step for more than 60 s

@@ -35,8 +35,8 @@ class SwarmView:
 
     @property
     def dispatcher(self) -> PeerId | None:
-        """The dispatcher for our version, unless it is on another lineage or the run is ending."""
-        if not self._register.chain or self._state.is_ending:
+        """The dispatcher for our version, unless it is on another lineage or nobody trains."""
+        if not self._register.chain or self._state.pauses_learner:
             return None
         peer = self._state.synchronizer_of(self._register)[0]
         member = self._state.membership.members.get(peer) if peer else None
@@ -74,7 +74,7 @@ class SwarmView:
             for member, heartbeat in state.membership.ready(state.now)
             if state.cooled_down(member.peer) and self._may_share_lineage(member)
         }
-        if state.ready and not state.is_ending:
+        if state.ready and not state.pauses_learner:
             steps = state.local_steps(self._register)
             learners[state.me] = ShareRecipient(state.config.incarnation, steps, state.step_s > 0)
         return learners

@@ -7,6 +7,7 @@ import math
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -36,6 +37,7 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
+from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
@@ -218,6 +220,24 @@ def test_versions_follow_each_other_each_from_one_rolled_out_step(tmp_path: Path
         for step in range(1, 5):
             assert swarm.learnt(step) == ALL
         assert all(node.worker.played and node.learner.learnt for node in swarm.nodes.values())
+
+    play(tmp_path, scenario)
+
+
+def test_nothing_is_rolled_out_and_nobody_skipped_before_a_common_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tiny_run, "NodeConfig", partial(tiny_run.NodeConfig, wait_for=3))
+
+    async def scenario(swarm: RlSwarm) -> None:
+        swarm.start(A, B)
+        await asyncio.sleep(2 * PATIENCE_S)
+        for node in swarm.nodes.values():
+            assert not node.worker.played and node.living.node.state.registers[0].fence == (0, 0)
+        swarm.start(C)
+        await swarm.until_version(2)
+        assert swarm.learnt(0) == ALL
+        assert all(node.learner.learnt[0][0] == 0 for node in swarm.nodes.values())
 
     play(tmp_path, scenario)
 

@@ -1,0 +1,35 @@
+"""`p2pdiloco start`: starts a run without the members that it waits for."""
+
+import argparse
+
+from p2pdiloco.protocol.orders import Start
+from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+
+
+def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = commands.add_parser(
+        "start",
+        help="owner: start without the members that the run waits for",
+        description="Ends the wait of a run that was made with --wait-for. The members that are "
+        "ready start to train, and the others can join later.",
+    )
+    add_run_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    owned = OwnedRun.open(arguments)
+    name = owned.spec.name
+    if not owned.spec.sync.wait_for:
+        print(f"the run {name} waits for nobody: each member trains as soon as it is ready")
+        return 0
+    with owned.files.locked():
+        log = owned.files.orders()
+        earlier = next((each for each in log.orders if isinstance(each.body, Start)), None)
+        order = earlier or owned.files.issue(log, owned.owner, Start())
+    if earlier or owned.members().tokens_merged:
+        print(f"the run {name} {'was told to start before' if earlier else 'has started already'}")
+    else:
+        print(f"the run {name} starts with the members that are ready; others can join later")
+    owned.spread(order)
+    return 0

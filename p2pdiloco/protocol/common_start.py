@@ -1,0 +1,86 @@
+"""Holds the learner before its first step, until enough members are ready.
+
+Each node decides for itself, and one that has started releases all that hear it. So a member can
+start a run early, as it could by training alone, but cannot hold it up.
+"""
+
+from collections.abc import Sequence
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import PauseLearner
+from p2pdiloco.protocol.membership import MEMBERS_MAX, Member
+from p2pdiloco.protocol.state import CoreState
+
+NAMES_SHOWN = 6
+"""More would make the sentence too long for a terminal; the page lists all members."""
+
+
+class CommonStart:
+    """Keeps `awaits_start` and `awaited` of the node's state."""
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self.invites = events.InvitesListed()
+        self._was_loaded = False
+
+    def update(self, beats: bool) -> bool:
+        """Call it after each event. Returns whether there is news for the other members."""
+        node = self._node
+        if not node.awaits_start:
+            return False
+        if reason := self._reason_to_start():
+            node.awaits_start, node.awaited = False, ""
+            if not node.is_ending:
+                node.do(PauseLearner(False))
+                node.note(f"the wait for the start is over: {reason}")
+            return True
+        is_news, self._was_loaded = node.is_loaded != self._was_loaded, node.is_loaded
+        if (beats or is_news) and (sentence := self._sentence()) != node.awaited:
+            node.awaited = sentence
+            if sentence:
+                node.note(sentence)
+        return is_news
+
+    def _reason_to_start(self) -> str | None:
+        node, num = self._node, self._node.config.wait_for
+        if node.is_ending or (node.orders and node.orders.has_start):
+            return "the owner has ordered it"
+        heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
+        if node.is_loaded + sum(h.is_loaded for h in heard) >= num:
+            return f"{num} of {num} members are ready"
+        has_merged = any(register.version > 0 for register in node.registers)
+        has_begun = has_merged or not all(h.awaits_start for h in heard)
+        return "the run has started" if has_begun else None
+
+    def _sentence(self) -> str:
+        """It is empty while this node is not ready itself."""
+        node, num = self._node, self._node.config.wait_for
+        if not (node.is_loaded or node.config.is_observer):
+            return ""
+        known = node.membership.members.values()
+        heard = [(m, m.heartbeat) for m in known if m.heartbeat and not m.heartbeat.is_observer]
+        ready = node.is_loaded + sum(h.is_loaded for m, h in heard if m.alive(node.now))
+        loading = [self._name(m) for m, h in heard if m.alive(node.now) and not h.is_loaded]
+        away = [self._name(m) for m, _ in heard if not m.alive(node.now)]
+        parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]
+        parts += [f"{_are(loading)} still loading"] if loading else []
+        parts += [f"{_are(away)} offline"] if away else []
+        if (missing := num - ready - len(loading) - len(away)) > 0:
+            parts.append(f"{missing} {'has' if missing == 1 else 'have'} not joined yet")
+        if missing > 0 and (unused := self.invites.unused):
+            parts.append(f"nobody has used the invite{'s' * (len(unused) > 1)} of {_list(unused)}")
+        remedy = " `p2pdiloco start` starts without them." * node.config.is_observer
+        return f"Waiting to start: {'; '.join(parts)}.{remedy}"
+
+    def _name(self, member: Member) -> str:
+        return self.invites.names.get(member.peer) or member.name
+
+
+def _are(names: Sequence[str]) -> str:
+    return f"{_list(names)} {'is' if len(names) == 1 else 'are'}"
+
+
+def _list(names: Sequence[str]) -> str:
+    shown = sorted(names)[:NAMES_SHOWN]
+    *first, last = [*shown, f"{len(names) - len(shown)} more"] if names[NAMES_SHOWN:] else shown
+    return f"{', '.join(first)} and {last}" if first else last
