@@ -75,10 +75,11 @@ def test_the_pins_are_versions_that_users_may_get() -> None:
     assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
 
 
-def test_messages_and_pages_ask_for_the_vllm_of_the_extra() -> None:
+def test_messages_and_pages_ask_for_the_transformers_of_the_package() -> None:
     paths = [path for top in (*PACKAGES, "docs") for path in (ROOT / top).rglob("*.[pm][yd]")]
-    asked = {found for path in paths for found in re.findall(r"vllm>=[\d.,<]+", path.read_text())}
-    assert asked == set(PROJECT["optional-dependencies"]["vllm"])
+    pattern = re.compile(r"transformers>=[\d.,<]+")
+    asked = {found for path in paths for found in pattern.findall(path.read_text())}
+    assert asked and asked <= set(PROJECT["dependencies"])
 
 
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:

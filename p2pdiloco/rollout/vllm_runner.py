@@ -1,8 +1,8 @@
 """Starts vLLM, gives it weights, and shows each step before it samples.
 
 vLLM refuses logits processors together with suffix decoding. So `intercept` wraps a method of its
-first model runner, the only one with suffix decoding. That is no public interface: it is why the
-extra names few versions, and this module holds all that relies on it.
+first model runner, the only one with suffix decoding. That is no public interface: vLLM 0.34 has
+removed that runner. This module holds all that relies on it.
 
 Shapes: T tokens of a request in a step, N rows of logits, E width, V vocabulary.
 """
@@ -43,7 +43,7 @@ try:
 except ImportError as error:
     raise UserError(
         f"the rollout backend vllm cannot be loaded ({error}); install it with"
-        f" {install_command('vllm>=0.36,<0.37')}, or choose the backend torch"
+        f" {install_command('vllm>=0.32,<0.34')}, or choose the backend torch"
     ) from error
 
 CAN_DRAFT = find_spec("arctic_inference") is not None

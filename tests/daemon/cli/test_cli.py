@@ -341,8 +341,20 @@ def test_a_backend_that_is_not_installed_is_refused_before_anything_else(
 ) -> None:
     monkeypatch.setattr(backends, "find_spec", lambda name: None)
     words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
-    assert words.endswith(" -m pip install 'vllm>=0.36,<0.37'")
+    assert " -m pip install 'vllm>=0.32,<0.34';" in words
+    assert words.endswith(" -m pip install 'transformers>=5.27.1,<5.28'")
     assert not (tmp_path / "node").exists()
+
+
+def test_a_vllm_without_the_model_runner_that_we_wrap_is_refused(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(backends, "find_spec", lambda name: object())
+    monkeypatch.setattr(backends, "version", lambda name: "0.33.0+cpu")
+    backends.require_backend("vllm")
+    monkeypatch.setattr(backends, "version", lambda name: "0.34.0")
+    words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
+    assert "needs vLLM 0.32 or 0.33, found 0.34.0" in words
 
 
 def test_simulate_says_what_a_picture_needs(

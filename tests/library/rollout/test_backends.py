@@ -41,7 +41,7 @@ VLLM = pytest.param(
     marks=[
         pytest.mark.skipif(
             find_spec("vllm") is None,
-            reason="vLLM is not installed: pip install 'vllm>=0.36,<0.37'",
+            reason="vLLM is not installed: pip install 'vllm>=0.32,<0.34'",
         ),
         pytest.mark.filterwarnings("ignore"),
         pytest.mark.timeout(600),
