@@ -4,12 +4,13 @@ Both stay within the trained sequence length, since RoPE fails beyond it.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
 import numpy as np
 import torch
+from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
@@ -114,6 +115,29 @@ def sample_text(
             tokens.append(_sample_token(logits, temperature, generator))
     # Decoded behind the prompt, since some tokenizers drop a leading space.
     return tokenizer.decode(tokens)[len(tokenizer.decode(tokens[:num_prompt])) :]
+
+
+def greedy_tokens(
+    model: PreTrainedModel, prompt: Sequence[int], num_max: int, ends: Sequence[int], time_s: float
+) -> tuple[list[int], bool]:
+    """Returns the likeliest tokens up to one of `ends` or the model's own end tokens, and whether
+    a limit has cut them short. The time is checked after each token."""
+    own = model.generation_config.eos_token_id
+    ends = [*ends, *([own] if isinstance(own, int) else own or ())]
+    with evaluating(model) as device:
+        inputs = torch.tensor([prompt], device=device)
+        written: list[int] = model.generate(
+            inputs,
+            attention_mask=torch.ones_like(inputs),
+            max_new_tokens=num_max,
+            max_time=time_s,
+            eos_token_id=ends or None,
+            do_sample=False,
+            num_beams=1,
+            repetition_penalty=1.0,
+            use_cache=True,
+        )[0, len(prompt) :].tolist()
+    return (written[:-1], False) if written[-1] in ends else (written, True)
 
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:

@@ -5,7 +5,7 @@ The learner process, `check` and `export` know tasks by this interface alone.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -17,6 +17,7 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import base_precision, dtype_of, write_beside_adapter, write_model
+from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.fit import Fit, Precision, product_type
@@ -38,6 +39,15 @@ class Score:
     """Comparable between tokenizers; NaN for images."""
     accuracy: float = math.nan
     """The share of examples that a classifier gets right."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """The start of a held-out example, on which a person can compare two models."""
+
+    tokens: tuple[int, ...]
+    text: str
+    answer_tokens_max: int
 
 
 class Task(ABC):
@@ -64,6 +74,21 @@ class Task(ABC):
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
         """Scores a fixed sample of the held-out data, or all of it; None if there is none."""
         return None
+
+    def prompts(self) -> Iterator[Prompt]:
+        """Yields held-out prompts in a fixed order; none unless the model learns to write text."""
+        return iter(())
+
+    def answer(self, model: PreTrainedModel, prompt: Prompt, time_s: float) -> tuple[str, bool]:
+        """Returns the likeliest answer, and whether a limit has cut it short."""
+        start = list(prompt.tokens)
+        num_max = min(prompt.answer_tokens_max, self.spec.data.sequence_length + 1 - len(start))
+        tokens, is_cut = greedy_tokens(model, start, num_max, self.end_tokens(), time_s)
+        # Decoded behind the prompt, since some tokenizers drop a leading space.
+        return self._text_of(start + tokens)[len(self._text_of(start)) :], is_cut
+
+    def _text_of(self, tokens: list[int]) -> str:
+        return str(self.tokenizer.decode(tokens, skip_special_tokens=True))
 
     def probe(self, model: PreTrainedModel) -> Tensor:
         """The logits for a fixed input, by which `check` compares a rebuilt model."""

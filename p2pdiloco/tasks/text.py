@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from functools import cached_property
 
+import numpy as np
 import torch
 from transformers import PreTrainedModel
 
@@ -18,10 +19,12 @@ from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
-from p2pdiloco.tasks.base import Score, Task
+from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
 """Held-out tokens that a learner scores between two steps: about the work of two steps."""
+OPENING_TOKENS, CONTINUATION_TOKENS = 32, 48
+"""A sentence or two of each show what a model has learnt."""
 
 
 class TextTask(Task):
@@ -52,6 +55,14 @@ class TextTask(Task):
         num_bytes = sum(len(self.tokenizer.decode(tokens).encode()) for tokens in targets)
         nats = total_loss(model, examples)
         return Score(nats / sum(map(len, targets)), nats / max(1, num_bytes))
+
+    def prompts(self) -> Iterator[Prompt]:
+        return (self._opening(example.tokens) for example in self.held_out)
+
+    def _opening(self, tokens: np.ndarray) -> Prompt:
+        num = min(OPENING_TOKENS, len(tokens) // 2, (self.spec.data.sequence_length + 1) // 2)
+        start = tokens[:num].tolist()
+        return Prompt(tuple(start), self._text_of(start), CONTINUATION_TOKENS)
 
     def predictions(self, model: PreTrainedModel) -> bytes:
         if self.spec.data.source == "own":
@@ -90,6 +101,10 @@ class LocalTextTask(TextTask):
         windows_per_block = max(1, BLOCK_BYTES // length) if thorough else 4
         per_byte = held_out_loss(model, self.text, length, windows_per_block)
         return Score(per_byte * self.text.held_out_bytes_per_token, per_byte)
+
+    def prompts(self) -> Iterator[Prompt]:
+        parts = self.text.held_out
+        return (self._opening(self.text.tokens[part.start : part.stop]) for part in parts)
 
     def end_tokens(self) -> list[int]:
         return []

@@ -17,6 +17,6 @@ observer         The first peer's node without a learner, and the work on its mo
 order_delivery   Delivers the owner's orders directly, where no observer gossips them.
 order_watcher    Reads new orders from owner commands, and writes the members file.
 owner_files      The invites and orders that owner commands store with the first peer.
-scoring          Measures the held-out loss of a model in a child process.
+scoring          Scores a model on held-out data and has it answer prompts, in a child process.
 tally            Sums each member's tokens in the lineages that the first peer follows.
 """

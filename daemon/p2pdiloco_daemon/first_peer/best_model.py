@@ -1,4 +1,4 @@
-"""The merged model with the lowest held-out loss so far.
+"""The merged model with the lowest held-out loss so far. The base model does not compete.
 
 Weights and score are one sealed file, so a crash or a reader never sees one without the other.
 All calls block.

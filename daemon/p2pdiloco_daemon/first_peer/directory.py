@@ -6,7 +6,7 @@ DIR/first-peer/invite.key     the key of the invite that `bootstrap` prints
 DIR/first-peer/relay-invite.key   that of the invite for its relays
 DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
-DIR/first-peer/scores.json    the held-out curve
+DIR/first-peer/scores.json    the held-out curve, and the answers to held-out prompts
 DIR/first-peer/best.model     the weights with the best score
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files

@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 from pydantic import BaseModel
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
@@ -21,25 +23,25 @@ from p2pdiloco_daemon.first_peer.best_model import (
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.first_peer.keeper import KEPT_SHARE, Keeper
-from p2pdiloco_daemon.first_peer.scoring import Measured, NotFiniteError
+from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
-from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
+from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump, Sample
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
 
 DUTY_CYCLE = 0.05
 """The share of the time during which the child runs, its start included."""
 PAUSE_MIN_S = 60.0
-"""The first score waits this long as well, so that a run's start has the machine to itself."""
+"""The first score of a merged model waits this long as well."""
 LOOK_S = 1.0
 BEST = "best model"
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
-Score = Callable[[Sequence[Vector], bool], Awaitable[Measured]]
-"""Takes the anchors, and whether they are the final ones, for which the owner is waiting."""
+Score = Callable[[Sequence[Vector], Wanted], Awaitable[Findings]]
+"""See `scoring.examine`."""
 
 _Curve = tuple[tuple[int, float], ...]
 
@@ -50,10 +52,15 @@ class _Scores(BaseModel, frozen=True):
     newest: ScoredModel | None = None
     curve: _Curve = ()
     accuracy_curve: _Curve = ()
+    base: Measured | None = None
+    """It is kept apart from the curves, so that nothing thins it away or undoes it."""
+    samples: tuple[Sample, ...] | None = None
+    """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
 
     def followed_by(self, scored: ScoredModel) -> "_Scores":
         return _Scores(
             newest=scored,
+            base=self.base,
             curve=_extended(self.curve, scored.tokens, scored.loss),
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
@@ -82,6 +89,9 @@ class Evaluator:
         """The digests of the model that could not be scored last."""
         self._diverged_in: int | None = None
         """The epoch of the last model, if its loss was not finite."""
+        self._compared: tuple[str, ...] = ()
+        """The digests of the final model whose samples this process has tried to make."""
+        self._comparison_problem: str | None = None
 
     @property
     def is_up_to_date(self) -> bool:
@@ -90,16 +100,23 @@ class Evaluator:
         return not states or _digests(states) == self._failed
 
     def status(self) -> Evaluation:
-        newest, best = self._scores.newest, self.best
+        newest, best, base = self._scores.newest, self.best, self._scores.base
+        start = ((0, base.loss),) if base else ()
+        accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
+        is_final = self._is_finished and self._is_scored(self._held())
         return Evaluation(
             loss=newest.loss if newest else None,
             accuracy=newest.accuracy if newest else None,
-            accuracy_curve=self._scores.accuracy_curve,
+            accuracy_curve=(*accuracy_start, *self._scores.accuracy_curve),
+            base_loss=base.loss if base else None,
             best_loss=best.loss if best else None,
             best_tokens=best.tokens if best else None,
-            curve=self._scores.curve,
+            curve=(*start, *self._scores.curve),
             problem=self.problem,
             jump=self._jump(),
+            comparison=_comparison(base, newest) if is_final and newest else None,
+            samples=(self._scores.samples or ()) if is_final else (),
+            comparison_problem=self._comparison_problem,
         )
 
     def _jump(self) -> LossJump | None:
@@ -114,11 +131,12 @@ class Evaluator:
         return jump(loss=newest.loss) if newest and has_jumped else None
 
     async def run(self, score: Score) -> None:
-        """Scores new models within the duty cycle, and the final one at once."""
+        """Scores the base, new models within the duty cycle, and the final one at once."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
         share = CHECKPOINT_SHARE - (KEPT_SHARE if self._keeper else 0.0)
         self._allowance = Allowance(share, self._best_bytes, now)
+        awaits_base = self._scores.base is None
         while True:
             await asyncio.sleep(LOOK_S)
             self._drop_void_best()
@@ -135,32 +153,78 @@ class Evaluator:
                 started = now()
                 await self._evaluate(states, score)
                 due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
+            elif awaits_base and self._is_under_way():
+                awaits_base = False  # after a failure, it goes with the next model
+                await self._evaluate_base(score)
+
+    def _is_under_way(self) -> bool:
+        """Whether members train. One that starts on this machine has then measured its memory."""
+        state = self._node.state
+        trains = any(beat.step_s for _, beat in state.membership.ready(state.now))
+        return trains and self._node.condition is Condition.FOLLOWING
 
     @property
     def _is_finished(self) -> bool:
         return self._node.condition is Condition.FINISHED
 
-    def _unscored(self) -> list[FragmentState]:
-        """Returns the held states, if they are a whole merged model without a score. Only a final
-        model may have fragments of version 0: an observer of gossip copies them one by one."""
-        replica, newest = self._storage.replica, self._scores.newest
+    def _held(self) -> list[FragmentState]:
+        """Returns the held states, if they are a whole merged model. Only a final model may have
+        fragments of version 0: an observer of gossip copies them one by one."""
+        replica = self._storage.replica
         states = [state for p in replica.fragments if (state := replica.state(p.index))]
         merged = any if self._is_finished else all
-        if len(states) < len(replica.fragments) or not merged(state.version for state in states):
-            return []
-        return [] if self.best and newest and newest.digests == _digests(states) else states
+        is_whole = len(states) == len(replica.fragments)
+        return states if is_whole and merged(state.version for state in states) else []
+
+    def _unscored(self) -> list[FragmentState]:
+        """Returns the held model if it lacks a score, or is final and lacks its samples."""
+        states = self._held()
+        is_compared = self._scores.samples is not None or self._compared == _digests(states)
+        return [] if self._is_scored(states) and (is_compared or not self._is_finished) else states
+
+    def _is_scored(self, states: Sequence[FragmentState]) -> bool:
+        newest = self._scores.newest
+        return bool(self.best and newest and newest.digests == _digests(states))
+
+    async def _evaluate_base(self, score: Score) -> None:
+        try:
+            if self._scores.base is None:
+                await self._score((), score, is_final=False)
+        except Expected as error:
+            self._lack_comparison(reason_of(error))
+
+    def _take_base(self, base: Measured) -> None:
+        if not math.isfinite(base.loss):
+            self._lack_comparison(f"its loss is {base.loss}")
+            return
+        self._keep(self._scores.model_copy(update={"base": base}), 0, base)
+        logger.info("held-out loss %.4f before training", base.loss)
+
+    def _lack_comparison(self, reason: str) -> None:
+        self._comparison_problem = f"the comparison with the base model failed: {reason}"
+        logger.warning("%s", self._comparison_problem)
+
+    def _keep(self, scores: _Scores, tokens: int, measured: Measured) -> None:
+        self._scores, disk = scores, self._storage.disk
+        disk.save("scores", write_model, self._path, scores)
+        accuracies = {} if measured.accuracy is None else {"accuracy/held_out": measured.accuracy}
+        disk.save("curves", self._curves.add, tokens, {"loss/held_out": measured.loss} | accuracies)
 
     async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
-        anchors, disk = [state.anchor for state in states], self._storage.disk
+        anchors, is_final = [state.anchor for state in states], self._is_finished
         versions, digests = tuple(state.version for state in states), _digests(states)
         tokens, epoch = self._node.strategy.tokens_merged, self._node.state.epoch
         candidate = self._keeper.candidate() if self._keeper else None
         try:
             if averaged := self._average and await self._average.up_to(states):
                 anchors = [each.values for each in averaged]
-            if (measured := await self._score(anchors, score)) is None:
+            if (findings := await self._score(anchors, score, is_final)) is None:
                 return
-            loss, accuracy = measured
+            assert findings.merged
+            loss, accuracy = findings.merged
+            if not math.isfinite(loss):
+                self._diverged_in = epoch
+                raise UserError(f"its loss is {loss}")
             scored = ScoredModel(
                 versions=versions,
                 digests=digests,
@@ -177,20 +241,25 @@ class Evaluator:
             if self.best is None or loss < self.best.loss:
                 await self._keep_best(scored, anchors)
         except Expected as error:
-            self._failed, self.problem = digests, f"the evaluation failed: {reason_of(error)}"
-            logger.warning("%s; it is tried again later", self.problem)
-            if isinstance(error, NotFiniteError):
-                self._diverged_in = epoch
+            self._fail(states, reason_of(error))
             return
-        self._diverged_in = None
-        self._scores, self.problem = self._scores.followed_by(scored), None
-        disk.save("scores", write_model, self._path, self._scores)
-        accuracies = {} if accuracy is None else {"accuracy/held_out": accuracy}
-        disk.save("curves", self._curves.add, tokens, {"loss/held_out": loss, **accuracies})
+        scores = self._scores.followed_by(scored)
+        if is_final and not findings.problem:
+            scores = scores.model_copy(update={"samples": findings.samples})
+        self._diverged_in, self.problem, self._compared = None, None, digests if is_final else ()
+        self._keep(scores, tokens, findings.merged)
         assert self.best
         logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
+
+    def _fail(self, states: Sequence[FragmentState], reason: str) -> None:
+        if self._is_scored(states):  # only the samples were missing
+            self._compared = _digests(states)
+            self._lack_comparison(reason)
+        else:
+            self._failed, self.problem = _digests(states), f"the evaluation failed: {reason}"
+            logger.warning("%s; it is tried again later", self.problem)
 
     async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
         storage, write = self._storage, partial(write_best, self._directory, scored, anchors)
@@ -209,17 +278,28 @@ class Evaluator:
         self._allowance.spend(self._best_bytes)
         return True
 
-    async def _score(self, anchors: Sequence[Vector], score: Score) -> Measured | None:
-        """Returns None if the run finishes first, so that the final model need not wait."""
-        is_final = self._is_finished
-        scoring = asyncio.ensure_future(score(anchors, is_final))
+    async def _score(
+        self, anchors: Sequence[Vector], score: Score, is_final: bool
+    ) -> Findings | None:
+        """Takes the base's score as well, while that is missing. Returns None if the run finishes
+        first, so that the final model need not wait."""
+        wanted = Wanted(base=self._scores.base is None, samples=is_final, is_urgent=is_final)
+        scoring = asyncio.ensure_future(score(anchors, wanted))
         try:
             while not scoring.done() and (is_final or not self._is_finished):
                 await asyncio.wait((scoring,), timeout=LOOK_S)
-            return scoring.result() if scoring.done() else None
+            if not scoring.done():
+                return None
         finally:
-            if scoring.cancel():
+            if not scoring.done():
+                scoring.cancel()
                 await asyncio.wait((scoring,))
+        findings, self._comparison_problem = scoring.result(), None
+        if findings.base:
+            self._take_base(findings.base)
+        if findings.problem:
+            self._lack_comparison(findings.problem)
+        return findings
 
     def _drop_void_best(self) -> None:
         if self.best and self._is_void(self.best):
@@ -242,12 +322,21 @@ class Evaluator:
         return False
 
 
+def _comparison(base: Measured | None, final: ScoredModel) -> str:
+    if base is None:
+        return f"held-out loss: {final.loss:.4f} after training"
+    words = f"held-out loss: {base.loss:.4f} before training, {final.loss:.4f} after"
+    if base.accuracy is not None and final.accuracy is not None:
+        words += f"; accuracy: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
+    return words if final.loss <= base.loss else f"{words}; training has made the loss worse"
+
+
 def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
     """Drops points that a rollback has undone. A full curve is thinned where it is densest."""
     if value is None:
         return points
     curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
-    if len(curve) > CURVE_POINTS_MAX:
+    if len(curve) >= CURVE_POINTS_MAX:  # one place is the base's
         del curve[min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])]
     return tuple(curve)
 

@@ -1,13 +1,68 @@
 """The result of a finished run, as the first peer tells it to its owner."""
 
+from io import StringIO
+
+from rich.console import Console
+from rich.table import Column, Table
+from rich.text import Text
+
+from p2pdiloco.display import escaped, printable
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
-from p2pdiloco_daemon.status.whole_run import Evaluation
+from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
+
+SIDE_BY_SIDE_COLUMNS = 80
+"""A narrower terminal has one answer below the other."""
+COLUMNS_MAX = 160
+"""Longer lines are hard to read."""
+ANSWER_LINES_MAX = 24
+"""An untrained model may write nothing but line breaks."""
 
 
-def farewell(options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation) -> str:
+def farewell(
+    options: FirstPeerOptions, tokens: int, how: str, scores: Evaluation, width: int
+) -> str:
     unit = options.signed.spec.traits.unit
     lines = [f"the run is finished after {tokens:,} {unit}s; {how}"]
+    if scores.samples:
+        lines += ["held-out prompts, with the likeliest answers before and after training:", ""]
+        lines += [_side_by_side(each, min(width, COLUMNS_MAX)) for each in scores.samples]
+    results = scores.comparison, scores.comparison_problem
+    lines += [printable(each) for each in results if each]
+    if scores.problem and not scores.comparison:
+        lines.append(f"there is no final held-out loss: {printable(scores.problem)}")
     return "\n".join([*lines, *_models(options, scores)])
+
+
+def _side_by_side(sample: Sample, width: int) -> str:
+    """Every line is indented or labelled, so that no data can pass for a line of ours."""
+    rows = _grid(Column(width=7), Column(ratio=1, overflow="fold"))
+    rows.add_row("prompt:", _harmless(sample.prompt))
+    before, after = _answer(sample.before), _answer(sample.after)
+    if width >= SIDE_BY_SIDE_COLUMNS:
+        answers = _grid(*(Column(ratio=1, overflow="fold") for _ in range(2)))
+        answers.add_row("--- before ---", "--- after ---")
+        answers.add_row(before, after)
+        rows.add_row("", answers)
+    else:
+        rows.add_row("before:", before)
+        rows.add_row("after:", after)
+    Console(file=(text := StringIO()), width=width, color_system=None).print(rows)
+    return "".join(f"{line.rstrip()}\n" for line in text.getvalue().splitlines())
+
+
+def _grid(*columns: Column) -> Table:
+    return Table.grid(*columns, padding=(0, 2, 0, 0), expand=True)
+
+
+def _answer(answer: Answer) -> Text:
+    lines = answer.text.strip().split("\n")
+    text = "\n".join(lines[:ANSWER_LINES_MAX])
+    is_cut = answer.is_cut or len(lines) > ANSWER_LINES_MAX
+    return _harmless(f"{text} [cut]".lstrip() if is_cut else text or "[nothing]")
+
+
+def _harmless(text: str) -> Text:
+    return Text("\n".join(map(escaped, text.expandtabs(4).replace("\r\n", "\n").split("\n"))))
 
 
 def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import shutil
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -24,9 +25,10 @@ from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.keeper import Keeper
 from p2pdiloco_daemon.first_peer.scoring import (
-    Measured,
+    Findings,
+    Wanted,
+    examine,
     held_out_loss,
-    held_out_score,
     why_no_room,
     why_unscored,
 )
@@ -111,10 +113,10 @@ class Observer:
         async with self._scoring:
             return await held_out_loss(options.signed.spec, options.directory, anchors)
 
-    async def _held_out_score(self, anchors: Sequence[Vector], is_final: bool) -> Measured:
+    async def _examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
         options = self._peer.options
         async with self._scoring:
-            return await held_out_score(options.signed.spec, options.directory, anchors, is_final)
+            return await examine(options.signed.spec, options.directory, anchors, wanted)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         shell, packed = self.shell, self._peer.options.signed.pack()
@@ -151,7 +153,7 @@ class Observer:
         if self._keeper:
             background["kept states"] = self._keeper.run(is_scored=not self.why_unscored)
         if not self.why_unscored:
-            background["evaluation"] = self._evaluator.run(self._held_out_score)
+            background["evaluation"] = self._evaluator.run(self._examine)
         return background
 
     def invite_name_of(self, peer: PeerId) -> str | None:
@@ -188,7 +190,8 @@ class Observer:
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
                 told_at_tokens = tokens = node.strategy.tokens_merged
-                words = farewell(options, tokens, node.ending.explanation, evaluator.status())
+                how, width = node.ending.explanation, shutil.get_terminal_size().columns
+                words = farewell(options, tokens, how, evaluator.status(), width)
                 with suppress(OSError):  # the terminal is gone, but the page says it too
                     options.say(words)
             if is_over:

@@ -1,19 +1,20 @@
-"""Measures the held-out loss of a model in a child process."""
+"""Scores a model on held-out data and has it answer prompts, in a child process."""
 
 import asyncio
 import math
 import mmap
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryFile
-from types import NoneType
-from typing import IO, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import USABLE_SHARE
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
@@ -22,6 +23,9 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.first_peer.best_model import split_anchors
 from p2pdiloco_daemon.limits.estimates import scorer_bytes
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.whole_run import Answer, Sample
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
@@ -34,13 +38,20 @@ from p2pdiloco_daemon.system.processes.call import (
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from p2pdiloco.tasks.base import Prompt, Task
+
 TIMEOUTS = Timeouts(total_s=3600.0)
 """Enough for billions of parameters on one busy core."""
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
-
-
-class NotFiniteError(UserError):
-    """The model has diverged."""
+NUM_SAMPLES, PROMPT_CHARS_MAX = 3, 500
+"""With their answers, they fit a screen."""
+PROMPTS_LOOKED_AT = 32
+"""Enough to find some that differ."""
+ANSWER_S = 15.0
+"""The owner then waits at most a minute and a half for all answers."""
 
 
 class Measured(NamedTuple):
@@ -49,16 +60,32 @@ class Measured(NamedTuple):
     accuracy: float | None = None
 
 
+class Wanted(NamedTuple):
+    """What a child does, beside scoring the anchors that it is given."""
+
+    base: bool = False
+    samples: bool = False
+    is_urgent: bool = False
+
+
+class Findings(NamedTuple):
+    merged: Measured | None = None
+    base: Measured | None = None
+    samples: tuple[Sample, ...] = ()
+    problem: str | None = None
+    """Why the child has ended before it had all that was wanted."""
+
+
 class ScoreRequest(NamedTuple):
-    """The anchors come on the child's stdin."""
-
     directory: Path
-    is_urgent: bool
+    wanted: Wanted
+    has_anchors: bool = False
+    """They come on the child's stdin."""
     is_dry: bool = False
-    """Whether the child only looks for room, and answers with a loss of 0."""
+    """Whether the child only looks for room."""
 
 
-SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, NoneType, Measured)
+SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findings, Findings)
 
 
 def why_unscored(spec: RunSpec) -> str | None:
@@ -75,40 +102,41 @@ async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
     if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
-        await call_in_child(
-            SCORE, ScoreRequest(directory, is_urgent=True, is_dry=True), DRY_TIMEOUTS
-        )
+        request = ScoreRequest(directory, Wanted(is_urgent=True), is_dry=True)
+        await call_in_child(SCORE, request, DRY_TIMEOUTS)
     except (UserError, ChildFailed) as error:
         return f"it does not score, since {error}; the members' pages show the held-out loss"
     return None
 
 
-async def held_out_score(
-    spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_final: bool
-) -> Measured:
-    """Scores the anchors, at low priority unless they are final. Raises UserError or OSError."""
-    measured = await _measure(spec, directory, anchors, is_urgent=is_final)
-    if not math.isfinite(measured.loss):
-        raise NotFiniteError(f"its loss is {measured.loss}")
-    return measured
-
-
 async def held_out_loss(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
-    """Like `held_out_score`, for a check of lone work: at once, and the loss may be NaN."""
-    return (await _measure(spec, directory, anchors, is_urgent=True)).loss
+    """Scores the anchors at once, for a check of lone work."""
+    findings = await examine(spec, directory, anchors, Wanted(is_urgent=True))
+    assert findings.merged
+    return findings.merged.loss
 
 
-async def _measure(
-    spec: RunSpec, directory: Path, anchors: Sequence[Vector], is_urgent: bool
-) -> Measured:
-    weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors)
+async def examine(
+    spec: RunSpec, directory: Path, anchors: Sequence[Vector], wanted: Wanted
+) -> Findings:
+    """Scores the anchors, if there are any, and then does what else is wanted. A loss may be NaN.
+    Raises UserError or OSError, unless the child has found something before it failed."""
+    found: list[Findings] = []
+
+    async def keep(findings: Findings) -> None:
+        found.append(findings)
+
+    weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors) if anchors else None
     try:
-        request = ScoreRequest(directory, is_urgent)
-        return await call_in_child(SCORE, request, TIMEOUTS, stdin=weights)
-    except ChildFailed as error:
-        raise UserError(str(error)) from error
+        request = ScoreRequest(directory, wanted, has_anchors=bool(anchors))
+        return await call_in_child(SCORE, request, TIMEOUTS, stdin=weights, on_progress=keep)
+    except (UserError, ChildFailed) as error:
+        if not found:
+            raise UserError(str(error)) from error
+        return found[-1]._replace(problem=str(error))
     finally:
-        await asyncio.to_thread(weights.close)
+        if weights:
+            await asyncio.to_thread(weights.close)
 
 
 def _unnamed_file(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
@@ -130,8 +158,9 @@ def _unnamed_file(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> 
     return file
 
 
-def _score_here(request: ScoreRequest) -> Measured:
-    if not request.is_urgent:
+def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Findings:
+    """Reports each score at once, so that no later failure loses it."""
+    if not request.wanted.is_urgent:
         work_in_background()
     # imported late: this takes seconds, which should be spent at low priority too
     from p2pdiloco.models.run_model import set_weights
@@ -146,16 +175,56 @@ def _score_here(request: ScoreRequest) -> Measured:
     except NoRoom as error:
         raise UserError(f"the model {error}") from error
     if request.is_dry:
-        return Measured(0.0)
+        return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
-    sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+    model, found = load_to_score(task, room), Findings()
+    if request.has_anchors:
+        set_weights(model, task.spec, anchors := _anchors_on_stdin(signed.spec))
+        report(found := Findings(merged=_measure(task, model)))
+    if request.wanted.base:
+        set_weights(model, task.spec, _base_anchors(request.directory, signed.spec))
+        report(found := found._replace(base=_measure(task, model)))
+    if request.wanted.samples and (prompts := _prompts_to_show(task)):
+        set_weights(model, task.spec, _base_anchors(request.directory, signed.spec))
+        before = [Answer(*task.answer(model, each, ANSWER_S)) for each in prompts]
+        set_weights(model, task.spec, anchors)
+        after = [Answer(*task.answer(model, each, ANSWER_S)) for each in prompts]
+        texts = [_end_of(each.text.strip()) for each in prompts]
+        found = found._replace(samples=tuple(map(Sample, texts, before, after)))
+    return found
+
+
+def _anchors_on_stdin(spec: RunSpec) -> list[Vector]:
+    sizes = [fragment.size for fragment in fragments_of(spec)]
     weights = mmap.mmap(sys.stdin.fileno(), 4 * sum(sizes), access=mmap.ACCESS_READ)
-    model, values = load_to_score(task, room), np.frombuffer(weights, np.float32)
-    set_weights(model, task.spec, split_anchors(values, sizes))
+    return split_anchors(np.frombuffer(weights, np.float32), sizes)
+
+
+def _base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
+    """Maps the genesis files, since there may be no room for another copy of the weights."""
+    assert spec.genesis
+    anchors = []
+    for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True):
+        with disk_access(path := genesis_path(directory, p.index)), path.open("rb") as file:
+            data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        anchors.append(unpack_state(data, p.index, p.size, digest).anchor)
+    return anchors
+
+
+def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")
     return Measured(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
 
 
+def _prompts_to_show(task: "Task") -> list["Prompt"]:
+    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
+    return [each for each in distinct if each.text.strip()][:NUM_SAMPLES]
+
+
+def _end_of(text: str) -> str:
+    return text if len(text) <= PROMPT_CHARS_MAX else f"... {text[-PROMPT_CHARS_MAX:]}"
+
+
 if __name__ == "__main__":
-    serve(SCORE, lambda request, _: _score_here(request))
+    serve(SCORE, _score_here)

@@ -4,9 +4,11 @@ from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX, CurvePoint
 
 
 class Curve:
-    """At most `CURVE_POINTS_MAX` points (step, mean of the values added since the point before)."""
+    """At most `CURVE_POINTS_MAX` points (step, mean of the values added since the point before).
+    One at step 0 stays as it is."""
 
     def __init__(self) -> None:
+        self._start: list[CurvePoint] = []
         self._points: list[CurvePoint] = []
         self._width = 1
         self._bucket: list[float] = []
@@ -14,20 +16,23 @@ class Curve:
 
     def add(self, step: int, value: float) -> None:
         """Steps come in rising order. A point carries the last step of those it averages."""
+        if step == 0 and not (self._points or self._bucket):
+            self._start = [(0, value)]
+            return
         self._step = step
         self._bucket.append(value)
         if len(self._bucket) < self._width:
             return
         self._points.append((step, sum(self._bucket) / len(self._bucket)))
         self._bucket.clear()
-        if len(self._points) == CURVE_POINTS_MAX:
+        if len(self._points) == CURVE_POINTS_MAX - 2 * len(self._start):  # an even number
             self._halve()
 
     def points(self) -> tuple[CurvePoint, ...]:
         """Returns all points. The last one's bucket may still be filling."""
         if not self._bucket:
-            return tuple(self._points)
-        return (*self._points, (self._step, sum(self._bucket) / len(self._bucket)))
+            return (*self._start, *self._points)
+        return (*self._start, *self._points, (self._step, sum(self._bucket) / len(self._bucket)))
 
     def _halve(self) -> None:
         pairs = zip(self._points[::2], self._points[1::2], strict=True)

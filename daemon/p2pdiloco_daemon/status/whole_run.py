@@ -101,6 +101,23 @@ class LossJump:
     kept_loss: float
 
 
+@dataclass(frozen=True, slots=True)
+class Answer:
+    text: str
+    is_cut: bool
+    """Whether a limit of tokens or time has ended it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """A held-out prompt, and the likeliest answers of the base and the final model. All three are
+    untrusted text."""
+
+    prompt: str
+    before: Answer
+    after: Answer
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
     """The held-out loss of the merged model in nats per token, as the first peer measures it."""
@@ -128,6 +145,11 @@ class Evaluation:
             optional=True,
         ),
     ] = None
+    base_loss: Annotated[
+        float | None,
+        Metric("run_base_held_out_loss_per_token", "Held-out loss before training."),
+        Figure("Before training", ".3f", "headline", "held-out loss", optional=True),
+    ] = None
     best_loss: Annotated[
         float | None,
         Metric("run_best_held_out_loss_per_token", "Held-out loss of the best model kept."),
@@ -148,6 +170,11 @@ class Evaluation:
     problem: str | None = None
     """Why the model is not being evaluated."""
     jump: LossJump | None = None
+    comparison: str | None = None
+    """The loss before and after training, for people. Like `samples`, only once it has ended."""
+    samples: Sequence[Sample] = ()
+    comparison_problem: str | None = None
+    """Why the loss before training or the samples are missing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

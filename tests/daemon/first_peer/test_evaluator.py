@@ -21,14 +21,18 @@ from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco_daemon.first_peer import evaluator as evaluators
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Measured
+from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
+from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
 
 SCORE_S = 10.0
+BASE_LOSS = 9
+SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
 
 
 class InlineDisk:
@@ -48,14 +52,21 @@ class Run:
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
             state=SimpleNamespace(
-                faulty={}, epoch=0, registers=[FragmentProgress(0, Chain(0, ""))]
+                faulty={},
+                epoch=0,
+                registers=[FragmentProgress(0, Chain(0, ""))],
+                now=0,
+                membership=SimpleNamespace(ready=lambda _: self.members),
             ),
         )
-        self.state = make_state(0, 0, np.full(1, 9, np.float32), NO_MOMENTUM)
+        self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
         self.average: Any = None
         self.put_off: dict[str, Callable[[], None]] = {}
         self.num_scores = 0
         self.finishes_meanwhile = False
+        self.members: list[tuple[None, SimpleNamespace]] = []
+        self.num_base_scores = 0
+        self.fails_at: str | None = None
 
     def merge(self, loss: float) -> None:
         version = self.state.version + 1
@@ -84,15 +95,22 @@ class Run:
         run_virtual(main())
         return evaluator
 
-    async def _score(self, anchors: Sequence[Vector], is_final: bool) -> Measured:
+    async def _score(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
         self.num_scores += 1
-        if self.finishes_meanwhile and not is_final:
+        self.num_base_scores += wanted.base
+        if self.finishes_meanwhile and not wanted.is_urgent:
             self.merge(2)
             self.node.condition = Condition.FINISHED
         await asyncio.sleep(SCORE_S)
-        if anchors[0][0] < 0:
+        if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
             raise UserError("no memory")
-        return Measured(float(anchors[0][0]))
+        found = Findings(
+            merged=Measured(float(anchors[0][0])) if anchors else None,
+            base=Measured(BASE_LOSS) if wanted.base else None,
+        )
+        if self.fails_at == "samples":
+            return found._replace(problem="no cache")
+        return found._replace(samples=SAMPLES if wanted.samples else ())
 
 
 @pytest.fixture
@@ -132,12 +150,12 @@ def test_a_best_model_waits_for_the_budget_or_the_end(
 
 def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:
     run.finishes_meanwhile = True
-    assert run.follow([3]).status().curve == ((200, 2),)
+    assert run.follow([3]).status().curve == ((0, BASE_LOSS), (200, 2))
 
 
 def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run) -> None:
     run.follow([3, 2])
-    assert run.follow([4]).status().curve == ((100, 3), (200, 2), (300, 4))
+    assert run.follow([4]).status().curve == ((0, BASE_LOSS), (100, 3), (200, 2), (300, 4))
     scored, [anchor] = read_best(run.directory, [1])
     assert (scored.versions, scored.tokens, scored.loss, anchor[0]) == ((2,), 200, 2, 2)
 
@@ -193,4 +211,69 @@ def test_tensorboard_reads_one_curve_across_restarts(run: Run) -> None:
         run.follow([1])
         events = EventAccumulator(str(curves_path(run.directory))).Reload()
     points = [(event.step, event.value) for event in events.Scalars("loss/held_out")]
-    assert points == [(100, 3), (200, 2), (300, 1)]
+    assert points == [(0, BASE_LOSS), (100, 3), (200, 2), (300, 1)]
+
+
+def test_the_base_is_scored_once_when_members_train_and_is_never_the_best(run: Run) -> None:
+    run.members = [(None, SimpleNamespace(step_s=0))]
+    assert run.follow([None]).status().curve == ()
+    run.members = [(None, SimpleNamespace(step_s=1))]
+    status = run.follow([None], every_s=SCORE_S + 2).status()
+    assert (status.curve, status.base_loss) == (((0, BASE_LOSS),), BASE_LOSS)
+    assert status.loss is status.best_loss is None
+    assert run.follow([12, 11]).status().best_loss == 11 and run.num_base_scores == 1
+
+
+def test_a_base_that_could_not_be_scored_goes_with_the_next_model(run: Run) -> None:
+    run.members, run.fails_at = [(None, SimpleNamespace(step_s=1))], "start"
+    assert "no memory" in run.follow([None]).status().comparison_problem
+    assert run.num_scores == 1
+    run.members, run.fails_at = [], None
+    status = run.follow([3]).status()
+    assert status.curve == ((0, BASE_LOSS), (100, 3)) and not status.comparison_problem
+
+
+def test_neither_thinning_nor_a_rollback_drops_the_start(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(evaluators, "CURVE_POINTS_MAX", 4)
+    curve = run.follow([8, 7, 6, 5, 4]).status().curve
+    assert (len(curve), curve[0], curve[-1]) == (4, (0, BASE_LOSS), (500, 4))
+    run.node.strategy.tokens_merged = -50
+    assert run.follow([3]).status().curve == ((0, BASE_LOSS), (50, 3))
+
+
+def test_the_comparison_comes_at_the_end_and_outlives_a_restart(run: Run) -> None:
+    assert run.follow([3]).status().comparison is None
+    run.node.condition = Condition.FINISHED
+    for _ in range(2):
+        status = run.follow([None]).status()
+        assert status.comparison == "held-out loss: 9.0000 before training, 3.0000 after"
+        assert status.samples == SAMPLES and run.num_scores == 2
+    run.node.condition = Condition.FOLLOWING  # an amendment has moved the end
+    assert not run.follow([None]).status().samples
+
+
+def test_a_run_that_has_done_harm_says_so(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    assert run.follow([10]).status().comparison.endswith("training has made the loss worse")
+
+
+@pytest.mark.parametrize("stage", ["start", "samples"])
+def test_samples_that_fail_lose_no_score_and_are_made_after_a_restart(run: Run, stage: str) -> None:
+    run.follow([3])
+    run.node.condition, run.fails_at = Condition.FINISHED, stage
+    evaluator = run.follow([None])
+    status = evaluator.status()
+    assert status.comparison.endswith("3.0000 after") and not status.problem
+    assert status.comparison_problem and evaluator.is_up_to_date and run.num_scores == 2
+    run.fails_at = None
+    assert run.follow([None]).status().samples == SAMPLES
+
+
+def test_a_diverged_model_is_not_compared(run: Run) -> None:
+    run.follow([3])
+    run.node.condition = Condition.FINISHED
+    status = run.follow([float("inf")]).status()
+    assert status.problem == "the evaluation failed: its loss is inf"
+    assert not status.comparison and not status.samples

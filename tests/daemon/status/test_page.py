@@ -20,7 +20,7 @@ from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, load_record
-from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from tests.daemon.node.test_run_status import first_peer
@@ -273,3 +273,21 @@ def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
     button(page, "Save limits").tap()
     expect(page.locator("#limits-note")).to_have_text("In force, but the disk has not taken it.")
     expect(page.locator("#problems")).to_contain_text("No space left")
+
+
+def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
+    running = replace(first_peer().reporter.status(), control=None)
+    shows(page, node, running)
+    expect(page.locator("#result-card")).to_be_hidden()
+    answers = whole_run.Answer(f"{MARKUP}\x1b\u202e", is_cut=True), whole_run.Answer("4", False)
+    scores = whole_run.Evaluation(
+        comparison="held-out loss: 3 before, 2 after", samples=[whole_run.Sample(MARKUP, *answers)]
+    )
+    html = shows(page, node, replace(running, overview=whole_run.Overview(evaluation=scores)))
+    expect(page.locator("#result-loss")).to_have_text("Held-out loss: 3 before, 2 after.")
+    texts = page.locator("#samples dd")
+    expect(texts).to_have_text([MARKUP, f"{MARKUP}\\u001b\\u202e", "4"])
+    assert MARKUP not in html and page.locator("#samples .tag").count() == 1
+    assert texts.nth(1).bounding_box()["y"] < texts.nth(2).bounding_box()["y"]
+    page.set_viewport_size({"width": 1200, "height": 800})
+    assert texts.nth(1).bounding_box()["x"] < texts.nth(2).bounding_box()["x"]

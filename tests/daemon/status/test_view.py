@@ -102,15 +102,20 @@ accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].n
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump
 evaluation.loss evaluation.problem num_accounts tokens_per_s
+evaluation.base_loss evaluation.comparison evaluation.comparison_problem
+evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut
+evaluation.samples[].after.text evaluation.samples[].after.is_cut
 """
 OVERVIEW = whole_run.Overview(
     evaluation=whole_run.Evaluation(
         loss=2.0,
+        base_loss=3.0,
         best_loss=2.0,
         best_tokens=70,
         curve=[(70, 2.0)],
         accuracy=0.5,
         accuracy_curve=[(70, 0.5)],
+        samples=[whole_run.Sample("2+2?", *[whole_run.Answer("4", is_cut=False)] * 2)],
     ),
     accounts=[whole_run.Account(peer="peer-b", name="birch")],
 )
@@ -479,3 +484,10 @@ def test_a_full_curve_averages_neighbours() -> None:
     for step in range(1, view.CURVE_POINTS_MAX + 1):
         curve.add(step, float(step))
     assert curve.points()[:2] == ((2, 1.5), (4, 3.5))
+
+
+def test_a_curve_never_averages_its_start_away() -> None:
+    curve = Curve()
+    for step in range(3 * view.CURVE_POINTS_MAX):
+        curve.add(step, float(step))
+        assert curve.points()[0] == (0, 0.0) and len(curve.points()) <= view.CURVE_POINTS_MAX

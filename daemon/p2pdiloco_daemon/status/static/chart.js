@@ -23,7 +23,7 @@ const RUN_CHART = {
   training: null,
   over: "tokens merged",
   at: (x) => `at ${whole.format(x)} tokens`,
-  empty: "The curve begins with the second score.",
+  empty: "The curve begins once a merged model is scored.",
 };
 const REWARD_CHART = {
   ...LOSS_CHART,

@@ -9,6 +9,7 @@ import { drawControls, startControls } from "./controls.js";
 import { drawEpisodes } from "./episodes.js";
 import { experts } from "./experts.js";
 import { drawHero } from "./hero.js";
+import { drawResult } from "./result.js";
 import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
@@ -341,6 +342,7 @@ function draw(status) {
   drawControls(status);
   drawSetup(status);
   drawHeadline(status);
+  drawResult(status);
   chart.show(status);
   accuracy.show(status);
   experts.show(status);

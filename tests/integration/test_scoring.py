@@ -1,0 +1,123 @@
+"""The first peer's child scores base and merged model, and has both answer held-out prompts."""
+
+import asyncio
+import json
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tiny_checkpoint import END_OF_TURN, write_checkpoint
+
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.first_peer import scoring
+from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, ScoreRequest, Wanted, examine
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
+
+EVERYTHING = Wanted(base=True, samples=True, is_urgent=True)
+LENGTH = 40
+
+
+class Run:
+    """A first peer's directory, and weights that differ from its first ones."""
+
+    def __init__(self, root: Path, task: str) -> None:
+        rows = [{"question": f"{n}+1?", "answer": f"It is {n + 1}."} for n in range(200)]
+        if task == "text":
+            rows = [{"text": " ".join(row.values())} for row in rows]
+        (data := root / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        draft = {
+            "name": "a",
+            "task": task,
+            "model": {"checkpoint": str(write_checkpoint(root / "model"))},
+            "data": {"paths": [str(data)], "sequence_length": LENGTH},
+        }
+        self.directory = root / "first"
+        self.directory.mkdir()
+        inputs = Inputs(RunSpec.model_validate(draft), root)
+        self.spec = build_run(inputs, self.directory, is_kept=True).spec
+        owner, packed = Identity.generate(), canonical_bytes(self.spec)
+        signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
+        (self.directory / SIGNED_SPEC_FILE).write_bytes(signed.pack())
+        self.task: Task = open_task(self.spec, RunFiles.in_directory(self.directory))
+        self.base, rng = genesis_anchors(self.directory, self.spec), np.random.default_rng(0)
+        self.trained = [a + rng.normal(0, 0.1, a.size).astype(np.float32) for a in self.base]
+
+    def model(self, anchors: Sequence[Vector]) -> torch.nn.Module:
+        set_weights(model := self.task.model(), self.spec, anchors)
+        return model
+
+
+@pytest.fixture(scope="module")
+def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return Run(tmp_path_factory.mktemp("chat"), "chat")
+
+
+@pytest.mark.loopback
+def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
+    found = asyncio.run(examine(chat.spec, chat.directory, chat.trained, EVERYTHING))
+    assert len(found.samples) == 3 and not found.problem
+    sample, prompt = found.samples[0], next(chat.task.prompts())
+    assert sample.prompt == prompt.text and sample.before != sample.after
+    pairs = (chat.base, found.base, sample.before), (chat.trained, found.merged, sample.after)
+    for anchors, measured, answer in pairs:
+        model = chat.model(anchors)
+        assert measured.loss == pytest.approx(chat.task.score(model).nats_per_token)
+        assert (answer.text, answer.is_cut) == chat.task.answer(model, prompt, math.inf)
+
+
+@pytest.mark.loopback
+def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
+    run = Run(tmp_path, "text")
+    genesis_path(run.directory, 0).unlink()
+    diverged = [np.full_like(anchor, np.nan) for anchor in run.base]
+    found = asyncio.run(examine(run.spec, run.directory, diverged, EVERYTHING))
+    assert math.isnan(found.merged.loss) and "0.state" in found.problem
+    assert found.base is None and not found.samples
+
+
+def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
+    request = ScoreRequest(chat.directory, Wanted(base=True, is_urgent=True))
+    loss = chat.task.score(chat.model(chat.base)).nats_per_token
+    found = scoring._score_here(request, lambda _: None)
+    assert found == Findings(base=Measured(pytest.approx(loss)))
+
+
+def test_a_chat_is_prompted_up_to_its_answer_and_shown_without_the_template(chat: Run) -> None:
+    for prompt in chat.task.prompts():
+        whole = f"<turn>user\n{prompt.text}<end>\n<turn>assistant\n"
+        assert chat.task.tokenizer.decode(prompt.tokens) == whole
+
+
+def test_a_text_is_prompted_with_its_opening(tmp_path: Path) -> None:
+    task = Run(tmp_path, "text").task
+    prompt = next(task.prompts())
+    assert prompt.tokens == tuple(task.held_out[0].tokens[: LENGTH // 2]) and "It is" in prompt.text
+
+
+def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> None:
+    model, prompt = chat.model(chat.base), next(chat.task.prompts())
+    script: list[int] = []
+
+    def force(_module: object, _inputs: object, logits: torch.Tensor) -> None:
+        logits[..., script.pop(0) if script else letter] = 1e9
+
+    [letter] = chat.task.tokenizer.encode("z")
+    model.lm_head.register_forward_hook(force)
+    room = LENGTH + 1 - len(prompt.tokens)
+    assert chat.task.answer(model, prompt, math.inf) == ("z" * room, True)
+    assert chat.task.answer(model, prompt, 0.0) == ("z", True)
+    script += [letter, letter, END_OF_TURN]
+    assert chat.task.answer(model, prompt, math.inf) == ("zz", False)
