@@ -42,7 +42,7 @@ class Run:
             "name": "a",
             "task": task,
             "model": {"checkpoint": str(write_checkpoint(root / "model"))},
-            "data": {"paths": [str(data)], "sequence_length": LENGTH},
+            "data": {"source": "files", "paths": (str(data),), "sequence_length": LENGTH},
         }
         self.directory = root / "first"
         self.directory.mkdir()

@@ -13,6 +13,7 @@ from rich.text import Text
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.first_peer.member_label import label_of
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
@@ -154,7 +155,7 @@ def _invite_row(invite: JsonObject) -> Sequence[str]:
 
 def _notes(listing: JsonObject, now: float) -> list[str]:
     notes = [
-        f"{m['peer'][-ID_CHARS:]} is taken to be faulty: {m['accusation']}"
+        f"{label_of(m['peer'], m['invite_name'], '')} is taken to be faulty: {m['accusation']}"
         for m in listing["members"]
         if m["state"] == "faulty"
     ]

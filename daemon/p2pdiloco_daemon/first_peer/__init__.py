@@ -10,6 +10,7 @@ evaluator        Schedules held-out scoring, and saves the curve and the best mo
 farewell         The result of a finished run, as the first peer tells it to its owner.
 keeper           Decides which states the first peer keeps for a rollback.
 linger           Keeps a script's first peer running until the last member has left.
+member_label     Names a member for the owner.
 member_registry  Collects facts about members, for the members file and the status page.
 members_file     The file in which the first peer tells owner commands about the members.
 messages         The first peer's messages to its owner, at the start and on changes.

@@ -8,9 +8,10 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco_bootstrap.membership.addresses import is_public, is_relayed
 from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_daemon.first_peer.member_label import label_of
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.status.whole_run import Account
 
@@ -25,6 +26,7 @@ class MemberRegistry:
         self.entries = {entry.peer: entry for entry in saved.members} if saved else {}
         self.run = MembersFile(member_addresses=saved.member_addresses if saved else ())
         self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
+        self._present: set[str] = set()
         for peer in self.entries:
             self.update(peer, is_alive=False)
 
@@ -77,6 +79,18 @@ class MemberRegistry:
             tokens_merged=node.strategy.tokens_merged,
             is_finished=node.condition is Condition.FINISHED,
         )
+
+    def news(self, state: CoreState) -> list[str]:
+        """Returns a line for each member that has come or gone since the last call."""
+        before, members = self._present, state.membership.members
+        self._present = {p for p, entry in self.entries.items() if entry.is_alive and entry.name}
+        lines = []
+        for peer in sorted((before ^ self._present) & self.entries.keys()):
+            has_left = peer in members and members[PeerId(peer)].left
+            how = "is here" if peer in self._present else "has left" if has_left else "is silent"
+            entry = self.entries[peer]
+            lines.append(f"member {label_of(peer, entry.invite_name, entry.name)} {how}")
+        return lines
 
     def file(self, is_running: bool) -> MembersFile:
         """Returns the present state, and forgets the least important entries beyond the limit."""

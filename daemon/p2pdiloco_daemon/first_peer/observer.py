@@ -133,6 +133,8 @@ class Observer:
         known = {*registry.entries, *node.state.membership.members}
         await storage.disk.run(self._tally.update, chains, known)
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
+        for line in registry.news(node.state):
+            self.shell.tell(line, logger)
         storage.disk.save("tally", self._tally.save)
         found = await storage.disk.run(storage.load_peers)
         registry.take_addresses(found[peer] for peer in found if node.state.is_alive(peer))

@@ -223,11 +223,11 @@ class NodeShell:
             if not self._sending:
                 self._all_sent.set()
 
-    def tell(self, text: str) -> None:
+    def tell(self, text: str, log: logging.Logger = logger) -> None:
         """Adds a line to the log and the status page. A terminal has a live line for the merges."""
         self.notes.append((asyncio.get_running_loop().time(), text))
         if not (os.isatty(2) and _MERGE_NOTE.match(text)):
-            logger.info("%s", text)
+            log.info("%s", text)
 
     def merged(self) -> None:
         if self.first_merge_at is None:

@@ -132,6 +132,12 @@ def test_the_members_tokens_add_up_to_the_total(
     assert said.count("tokens are") == bool(note)
 
 
+def test_a_faulty_member_goes_by_its_invites_name(run: Run) -> None:
+    entry = MemberEntry(peer="member-3fKq9xZa", invite="a" * 64, invite_name="bob", accusation="x")
+    write_members(run.files.directory, MembersFile(members=(entry,)))
+    assert "bob (3fKq9xZa) is taken to be faulty: x" in run.say("members")
+
+
 @pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])
 def test_a_lifetime_is_read_as_people_write_it(text: str, seconds: int) -> None:
     assert lifetime_s(text) == seconds

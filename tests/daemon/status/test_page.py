@@ -291,3 +291,23 @@ def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Serve
     assert texts.nth(1).bounding_box()["y"] < texts.nth(2).bounding_box()["y"]
     page.set_viewport_size({"width": 1200, "height": 800})
     assert texts.nth(1).bounding_box()["x"] < texts.nth(2).bounding_box()["x"]
+
+
+@pytest.mark.parametrize(("invite", "shown"), [("bob", "bob"), ("default", "kitchen")])
+def test_the_owner_sees_a_member_under_its_invites_name(
+    page: Page, node: Served, invite: str, shown: str
+) -> None:
+    peer, member = "12D3KooW3fKq9xZa", status()
+    account = whole_run.Account(peer=peer, name="kitchen", invite_name=invite)
+    first = replace(
+        member,
+        control=None,
+        overview=whole_run.Overview(accounts=[account], num_accounts=1),
+        members=[view.Member(peer=peer, name="kitchen", invite_name=invite)],
+        rounds=[replace(member.rounds[0], contributors=[peer])],
+        events=[view.Event(seconds_ago=1, text="2 merged by 3fKq9xZa")],
+    )
+    shows(page, node, first)
+    expect(page.locator("#members bdi, #accounts bdi")).to_have_text([shown, shown])
+    expect(page.locator("#rounds")).to_contain_text(f"from \u2068{shown}\u2069 (3fKq9xZa)")
+    assert ("bob" in page.locator("#events").inner_text()) == (invite == "bob")

@@ -13,6 +13,7 @@ import { drawResult } from "./result.js";
 import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
+  inviteNames, withInviteNames,
 } from "./text.js";
 
 // ---------------------------------------------------------------------------------------- words
@@ -61,7 +62,7 @@ function drawSetup(status) {
 
 function drawHeadline(status) {
   const { synchronizer } = status;
-  const lead = synchronizer && (synchronizer.is_self ? "this node" : namer(status.members)(synchronizer.peer));
+  const lead = synchronizer && (synchronizer.is_self ? "this node" : namer(status)(synchronizer.peer));
   const hasSeveral = status.plan || status.members.filter((m) => m.is_synchronizer).length > 1;
   const role = hasSeveral ? "a synchronizer per fragment" : lead ? `synchronizer: ${lead}` : "no synchronizer";
   const note = status.state === "finished" ? "" : role;
@@ -79,34 +80,38 @@ function drawMembers(status) {
     ? "Every node mixes with partners; there is no synchronizer."
     : "The synchronizer gathers and merges; the job moves on by itself.");
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
-  const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${clean(m.name)} ${m.peer}`;
+  const invited = inviteNames(status);
+  const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
-  const rows = sorted.map((member) => memberRow(member, isNamed(status, member.peer), status.run.unit));
+  const rows = sorted.map((member) => memberRow(member, invited.get(member.peer), isNamed(status, member.peer), status.run.unit));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
   if (!sorted.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
   fill(byId("members"), rows);
 }
 
-function memberRow(member, isFaulty, unit) {
+function memberRow(member, invited, isFaulty, unit) {
   const [tone, label] = isFaulty ? ["bad", "faulty"] : memberState(member);
   const speed = !member.alive || member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} ${unit}s/s`;
   const heard = member.is_self || member.last_heard_s === null ? "" : `heard ${ago(member.last_heard_s)}`;
   const row = el("li", member.alive ? "" : "away",
     el("span", "name",
-      el("bdi", "", clean(member.name) || shortPeer(member.peer)),
+      el("bdi", "", invited || clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
       member.is_synchronizer && el("span", "tag accent", "synchronizer")),
     el("span", "right", el("span", `tag ${tone}`, label)),
-    el("span", "soft", origin(member, heard)),
+    el("span", "soft", origin(member, invited, heard)),
     el("span", "right soft", speed));
   return withAttributes(row, { title: member.peer });
 }
 
 /** A member can take any name, so its id is shown unless the name is that already. */
-function origin({ peer, name, invite_name: invite }, more = "") {
-  const id = clean(name) && name !== peer.slice(-8) && shortPeer(peer);
-  return [id, invite && `invite ${clean(invite)}`, more].filter(Boolean).join(" · ");
+function origin({ peer, name, invite_name: invite }, invited, more = "") {
+  const own = name !== peer.slice(-8) && clean(name);
+  const facts = invited
+    ? [shortPeer(peer), own && own !== invited && `calls itself \u2068${own}\u2069`]
+    : [own && shortPeer(peer), invite && `invite ${clean(invite)}`];
+  return [...facts, more].filter(Boolean).join(" · ");
 }
 
 function memberState(member) {
@@ -119,15 +124,16 @@ function memberState(member) {
 
 function drawAccounts(status) {
   const { accounts = [], num_accounts: known = 0 } = status.overview || {};
+  const invited = inviteNames(status);
   byId("accounts-card").hidden = !known;
   setText("accounts-sum", `${known > accounts.length ? `${accounts.length} of ` : ""}${plural(known, "member")}`);
   fill(byId("accounts"), accounts.map((account) => withAttributes(el("li", "",
     el("span", "name",
-      el("bdi", "", clean(account.name) || shortPeer(account.peer)),
+      el("bdi", "", invited.get(account.peer) || clean(account.name) || shortPeer(account.peer)),
       account.is_revoked && el("span", "tag warn", "revoked"),
       isNamed(status, account.peer) && el("span", "tag bad", "faulty")),
     el("span", "right", whole.format(account.tokens_merged)),
-    el("span", "soft", origin(account)),
+    el("span", "soft", origin(account, invited.get(account.peer))),
     el("span", "right soft", account.last_seen_s === null ? "" : `seen ${ago(account.last_seen_s)}`)), { title: account.peer })));
 }
 
@@ -193,7 +199,7 @@ function drawFragments(status) {
 }
 
 function drawRounds(status) {
-  const name = namer(status.members);
+  const [name, named] = [namer(status), withInviteNames(status)];
   const rows = status.rounds.map((round) => {
     const took = round.duration_s === null ? "" : ` · took ${span(round.duration_s)}`;
     const who = round.contributors.map(name).join(", ") || "nobody";
@@ -202,7 +208,7 @@ function drawRounds(status) {
         el("span", `tag ${["merged", "mixed"].includes(round.outcome) ? "good" : "warn"}`, round.outcome),
         el("b", "", `Fragment ${round.fragment}, v${round.version}`),
         el("span", "soft", ago(round.seconds_ago))),
-      el("div", "", round.reason),
+      el("div", "", named(round.reason)),
       el("div", "soft", `from ${who} · by ${name(round.synchronizer)}${took} · term ${round.term}.${round.attempt}`));
   });
   fill(byId("rounds"), rows.length ? rows : [el("li", "empty", "No round has closed yet.")]);
@@ -262,11 +268,11 @@ function drawRollouts(status) {
 
 /** In a run that learns from rollouts: the step that this node hands out, and who gave what. */
 function drawDispatching(status) {
-  const { dispatching, members } = status;
+  const { dispatching } = status;
   byId("dispatching-card").hidden = !dispatching;
   if (!dispatching) return;
   const { step, trajectories, workers } = dispatching;
-  const nameOf = namer(members);
+  const nameOf = namer(status);
   setText("dispatching-sum", step === null ? "" : `step ${whole.format(step)}, ${dispatching.phase}`);
   setText("dispatching-why", step === null
     ? "Another node hands out the turns of this step; it is the synchronizer's job."
@@ -317,8 +323,9 @@ function rate(direction, traffic) {
 }
 
 function drawEvents(status) {
+  const named = withInviteNames(status);
   const rows = status.events.map((event) => (
-    el("li", "", el("span", "soft", ago(event.seconds_ago)), el("span", "", event.text))));
+    el("li", "", el("span", "soft", ago(event.seconds_ago)), el("span", "", named(event.text)))));
   fill(byId("events"), rows.length ? rows : [el("li", "empty", "Nothing yet.")]);
 }
 

@@ -89,8 +89,21 @@ export const inUnit = (text, { unit }) => text.replace(/\btoken/g, unit).replace
 
 export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
+/** By peer, the names that the owner has given to invites. Only the first peer knows them. */
+export function inviteNames({ overview }) {
+  const named = (overview?.accounts ?? []).filter(({ invite_name: name }) => name && name !== "default");
+  return new Map(named.map((account) => [account.peer, clean(account.invite_name)]));
+}
+
+/** Returns a function that puts the invites' names before the bare ids in a sentence of the node. */
+export function withInviteNames(status) {
+  const names = new Map([...inviteNames(status)].map(([peer, name]) => [peer.slice(-8), name]));
+  return (text) => text.replace(/(?<![(\w])\w{8}\b/g, (id) => (names.has(id) ? `\u2068${names.get(id)}\u2069 (${id})` : id));
+}
+
 /** A member can take any name, so its id stands beside it. */
-export function namer(members) {
-  const names = new Map(members.map((m) => [m.peer, m.name === m.peer.slice(-8) ? "" : clean(m.name)]));
+export function namer(status) {
+  const own = status.members.map((m) => [m.peer, m.name === m.peer.slice(-8) ? "" : clean(m.name)]);
+  const names = new Map([...own, ...inviteNames(status)]);
   return (peer) => (names.get(peer) ? `\u2068${names.get(peer)}\u2069 (${peer.slice(-8)})` : peer.slice(-8));
 }
