@@ -37,4 +37,5 @@ tokenizer       Loads a run's tokenizer, and refuses one that would misread the 
 turns           Converts messages to the form that chat templates take.
 unpacking       Detects binary formats, and unpacks compressed files and archives.
 unused          Warns of unused columns and keys that could change what is learnt.
+validation      Reads the owner's validation files, which are then the held-out data.
 """

@@ -23,6 +23,7 @@ from p2pdiloco.data.records import DataReport, Example, Progress, Record
 from p2pdiloco.data.segments import Position, SegmentLog
 from p2pdiloco.data.sources import list_sources, require_within_limit
 from p2pdiloco.data.tokenizer import is_byte_tokenizer
+from p2pdiloco.data.validation import Validation
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
@@ -50,6 +51,9 @@ class Preparation:
     ) -> None:
         self._data, self._task, self._tokenizer, self._report = data, task, tokenizer, report
         self._sources = list_sources(data, base, report)
+        self.validation = Validation(data, base) if data.eval_paths else None
+        if self.validation:
+            self._sources = self.validation.without_its_files(self._sources, report)
         require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
         self._log = SegmentLog(folder, self._key()) if folder else None
         self._position = Position()
@@ -58,11 +62,17 @@ class Preparation:
         """Returns the task and the examples, as `to_examples` does. `write_shards` applies
         `data.max_tokens`; here it only shortens the total of `progress`."""
         meter = _Meter(progress, self._data.max_tokens)
-        records = read_sources(self._sources, self._data, self._report, meter.on_bytes)
         task, encoder, records = choose_encoder(
-            records, self._data, self._task, self._tokenizer, self._report
+            self._records(meter), self._data, self._task, self._tokenizer, self._report
         )
         return task, nonempty(meter.counted(self._resumed(encoder, records, meter)), self._report)
+
+    def _records(self, meter: "_Meter", start: int = 0) -> Iterator[tuple[int, Record]]:
+        report = self._report
+        for index, record in read_sources(self._sources, self._data, report, meter.on_bytes, start):
+            if self.validation:
+                self.validation.note_copy(record, report)
+            yield index, record
 
     def _resumed(
         self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_Meter"
@@ -74,10 +84,9 @@ class Preparation:
             yield from examples
         pieces = self._pieces(encoder, records)
         if notes:
-            start, sources = self._position, self._sources
+            start = self._position
             self._report.restore(DataReport())  # `notes` cover what is read again
-            records = read_sources(sources, self._data, self._report, meter.on_bytes, start.source)
-            pieces = self._pieces(encoder, records)
+            pieces = self._pieces(encoder, self._records(meter, start.source))
             deque(islice(pieces, start.num_pieces), maxlen=0)
             self._report.restore(notes)
         yield from self._tokenized(encoder, pieces)
@@ -117,6 +126,7 @@ class Preparation:
         inputs = [
             [version(name) for name in ("p2pdiloco", "transformers")],
             [self._data.model_dump(exclude={"max_tokens"}), self._task, self._sources],
+            self.validation and self.validation.sources,
             [rules, tokenizer.chat_template, tokenizer.special_tokens_map],
         ]
         text = json.dumps(inputs, sort_keys=True, default=repr)

@@ -4,6 +4,7 @@ docs/reference/data.md lists the formats.
 """
 
 import io
+import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
@@ -36,7 +37,10 @@ _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S
 """The places where a piece may end, best first: tokenizers join runs of blanks, and a blank to its
 word."""
 
-_EVALUATION = re.compile(r"(?<![a-z])(test|validation|valid|val|dev|eval)(?![a-z])")
+_EVALUATION = re.compile(
+    r"(?<![a-z])(test(ing)?|val(id(ation|ate)?)?|dev(el)?|eval(uation)?|h[eo]ld[-_ ]?out)"
+    r"(set|data|split)?(?![a-z])"
+)
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
 R = TypeVar("R")
@@ -136,8 +140,15 @@ class FileReader(ABC, Generic[R]):
         except NotDataError as error:
             self._report.skip(error.cause, place)
             return
-        if _EVALUATION.search(PurePath(place.lower()).name) and _ending(place) != ".py":
-            self._report.warn("a file that is named like test data is trained on", place)
+        if _is_for_evaluation(PurePath(place).name):
+            self._warn_of_test_data(place)
+
+    def _warn_of_test_data(self, place: str) -> None:
+        data = self._data
+        if data.eval_paths and data.paths == data.eval_paths:
+            return  # these are the validation files
+        advice = " (data.eval_paths, or --eval-data, holds it out)" * (data.source == "files")
+        self._report.warn(f"a file that is named like test data is trained on{advice}", place)
 
     def _content(
         self, stream: io.BufferedReader, place: str, size: UnpackedSize, layers: tuple[str, ...]
@@ -204,8 +215,11 @@ class _Reader(FileReader[Record]):
     def numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         sizes = [source.num_bytes for source in sources]
         self._bytes_done, self._bytes_total = sum(sizes[:start]), sum(sizes)
+        suspects = set() if self._data.dataset else _named_for_evaluation(sources)
         for index, source in enumerate(sources[start:], start):
-            for record in self._read(source):
+            for number, record in enumerate(self._read(source)):
+                if not number and source in suspects:
+                    self._warn_of_test_data(shown(source.name))
                 yield index, record
 
     def _read(self, source: Source) -> Iterator[Record]:
@@ -222,6 +236,24 @@ class _Reader(FileReader[Record]):
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[Record]:
         self._report.note_read(f"text {how}", place)
         return document_pieces(chunks, place)
+
+
+def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
+    """Returns the files that their names or folders set apart from the others as test data.
+    `FileReader` warns of those that it finds under such a name."""
+    paths = {source: os.path.abspath(source.name) for source in sources}
+    shared = os.path.commonpath(list(paths.values())) if paths else ""
+    return {
+        source
+        for source, path in paths.items()
+        if _is_for_evaluation(path.removeprefix(shared))
+        and (source.is_named or not _is_for_evaluation(PurePath(path).name))
+    }
+
+
+def _is_for_evaluation(name: str) -> bool:
+    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
+    return _ending(name) != ".py" and any(_EVALUATION.search(n.lower()) for n in (name, words))
 
 
 def _bounded(records: Iterable[Record]) -> Iterator[Record]:

@@ -70,6 +70,8 @@ class ShardSummary:
     example_tokens_max: int
     """The longest example, held-out ones included. A full window of text has `sequence_length` + 1
     tokens."""
+    num_validation: int = 0
+    """The examples in the owner's validation files, of which the held-out ones are a sample."""
 
 
 class ShardFile(Sequence[E]):
@@ -157,21 +159,24 @@ def write_shards(
     sequence_length: int,
     folder: Path,
     max_tokens: int | None = None,
+    validation: Iterable[Example] | None = None,
 ) -> ShardSummary:
     """Writes shards that each sample all of the data, or its first rows that fit `max_tokens`.
-    Equal input gives equal bytes."""
+    `validation` is held out in place of a part of the data. Equal input gives equal bytes."""
     id_max = max(tokenizer.get_vocab().values())
     form = _RowFormat(next(w for w in _WIDTHS if id_max < 256**w), has_mask=task == "chat")
-    rows = (
-        map(form.encode, examples)
-        if form.has_mask
-        else pack(examples, tokenizer, sequence_length, form.width)
-    )
+
+    def rows(source: Iterable[Example]) -> Iterator[bytes]:
+        if form.has_mask:
+            return map(form.encode, source)
+        return pack(source, tokenizer, sequence_length, form.width)
+
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=folder) as file:
-            spool = Spool(file, _within_limit(rows, form, max_tokens))
-            if spool.num_rows < 2:
+            given = None if validation is None else _sample(rows(validation), folder)
+            spool = Spool(file, _within_limit(rows(examples), form, max_tokens))
+            if spool.num_rows < (1 if given else 2):
                 needed = "2 usable conversations" if form.has_mask else "3 tokens of text"
                 if max_tokens and not form.has_mask:
                     needed = f"2 sequences of {sequence_length} tokens"
@@ -180,7 +185,7 @@ def write_shards(
                     f"held out to measure the loss{'; raise data.max_tokens' if max_tokens else ''}"
                 )
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
-                summary = _deal(spool, form, Path(staging))
+                summary = _deal(spool, form, Path(staging), given)
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
@@ -239,8 +244,29 @@ def _within_limit(
         yield row
 
 
-def _deal(spool: Spool, form: _RowFormat, folder: Path) -> ShardSummary:
-    held_out, excluded = _hold_out(spool)
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    rows: list[bytes]
+    num_rows_in_all: int
+
+
+def _sample(rows: Iterable[bytes], folder: Path) -> _Sample:
+    """Chooses the held-out rows among those of the validation files."""
+    with TemporaryFile(dir=folder) as file:
+        spool = Spool(file, rows)
+        if not spool.num_rows:
+            raise UserError("data.eval_paths (--eval-data): at least 2 tokens of text are needed")
+        return _Sample(_spread(spool, min(HELD_OUT_MAX, spool.num_rows)), spool.num_rows)
+
+
+def _spread(spool: Spool, count: int) -> list[bytes]:
+    """Returns evenly spaced rows, in an order of which every prefix is spread too."""
+    strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])
+    return spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])
+
+
+def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
+    held_out, excluded = (given.rows, frozenset[bytes]()) if given else _hold_out(spool)
     Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), held_out)
     num_samples = min(SHARDS_MAX, -(-form.num_tokens(spool.num_bytes) // SHARD_TOKENS))
     counts, size_max = list[tuple[int, int, int]](), max(map(len, held_out))
@@ -251,7 +277,13 @@ def _deal(spool: Spool, form: _RowFormat, folder: Path) -> ShardSummary:
             size_max = max(size_max, *map(len, rows))
     num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
     return ShardSummary(
-        len(counts), num_examples, len(held_out), num_tokens, num_targets, form.num_tokens(size_max)
+        num_shards=len(counts),
+        num_examples=num_examples,
+        num_held_out=len(held_out),
+        num_tokens=num_tokens,
+        num_targets=num_targets,
+        example_tokens_max=form.num_tokens(size_max),
+        num_validation=given.num_rows_in_all if given else 0,
     )
 
 
@@ -261,9 +293,7 @@ def _hold_out(spool: Spool) -> tuple[list[bytes], frozenset[bytes]]:
     The two differ only if all rows are equal. Rows that are repeated so often that training would
     lose more than twice the held-out share are passed over.
     """
-    count = max(1, min(HELD_OUT_MAX, round(spool.num_rows * HELD_OUT_SHARE)))
-    strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])  # Every prefix is spread.
-    candidates = spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])
+    candidates = _spread(spool, max(1, min(HELD_OUT_MAX, round(spool.num_rows * HELD_OUT_SHARE))))
     copies = Counter(filter(frozenset(candidates).__contains__, spool))
     chosen, num_lost = set[bytes](), 0
     for row in sorted(dict.fromkeys(candidates), key=copies.__getitem__):

@@ -20,7 +20,7 @@ IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment"
 """The keys of [data] that only the task vision reads."""
 TEXT_KEYS = (
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
-    *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens"),
+    *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens", "eval_paths"),
 )
 """The keys of [data] that it does not read."""
 
@@ -42,6 +42,9 @@ class DataSpec(Section):
     paths: tuple[str, ...] = ()
     """Files, folders or glob patterns, relative to this file. With source = "own" they are a sample
     that is checked and not sent."""
+    eval_paths: tuple[str, ...] = added(())
+    """Validation files for text or chats, named like `paths`. They are the held-out data, and all
+    other data is trained on. Their examples are sent to the members; the key is not signed."""
     dataset: str | None = None
     """A name on the hub or a local directory, for source = "datasets"."""
     dataset_config: str | None = None
@@ -90,6 +93,11 @@ class DataSpec(Section):
             raise ValueError('paths and source = "files" belong together: set both or neither')
         if (self.source == "datasets") != (self.dataset is not None):
             raise ValueError('dataset and source = "datasets" belong together: set both or neither')
+        if self.eval_paths and self.source == "own":
+            raise ValueError(
+                'eval_paths cannot be combined with source = "own", where each member holds out a '
+                "part of its own data; remove the key"
+            )
         if (self.prompt_column is None) != (self.completion_column is None):
             raise ValueError("prompt_column and completion_column belong together: set both")
         if len(set(self.classes)) < len(self.classes) or len(self.classes) == 1:

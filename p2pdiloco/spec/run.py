@@ -125,6 +125,8 @@ class RunSpec(Section):
             return self
         if self.task or self.data.source == "own":
             raise ValueError('rl cannot be combined with task or data.source = "own"')
+        if self.data.eval_paths:
+            raise ValueError("rl holds out its own tasks, and cannot use data.eval_paths")
         if self.sync.strategy != "quorum":
             raise ValueError(f"rl needs sync.strategy quorum, got {self.sync.strategy}")
         if self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments"):
@@ -325,4 +327,8 @@ class RunSpec(Section):
         if self.sync.wait_for:
             version = COMMON_START_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
-        return RunSpec(**dict(self) | completed)
+        run = RunSpec.model_validate(dict(self) | completed)
+        if not self.data.eval_paths:
+            return run
+        # Members need only the held-out shard, and those of 0.3.0 would refuse the key.
+        return run.model_copy(update={"data": self.data.model_copy(update={"eval_paths": ()})})

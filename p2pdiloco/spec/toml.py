@@ -32,6 +32,7 @@ _PATH_KEYS = (
     "model.checkpoint",
     "model.module",
     "data.paths",
+    "data.eval_paths",
     "data.dataset",
     "data.tokenizer",
     "data.chat_template",

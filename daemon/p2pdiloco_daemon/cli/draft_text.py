@@ -30,6 +30,7 @@ _HINTS = {
     "adapter.rank": "payloads grow in proportion to it",
     "adapter.alpha": "the adapter's output is scaled by alpha / rank",
     "data.paths": "files, folders or glob patterns, relative to this file",
+    "data.eval_paths": "validation files; without them, a part of the data is held out",
     "data.max_tokens": "take only the start of the data",
     "data.sequence_length": "in tokens",
     "data.augment": 'or "shift", "shift-and-flip"',
@@ -112,6 +113,8 @@ def _unread(run: RunSpec) -> set[str]:
         keys |= {"model.module", "limits.max_step_tokens"}
     if run.task_code:
         keys |= {"rl.environment", "data.source", "data.paths", "data.dataset"}
+    if not run.shares_data:
+        keys |= {"data.eval_paths"}
     return keys | {"protocol_version"}
 
 

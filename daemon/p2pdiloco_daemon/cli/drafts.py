@@ -123,6 +123,15 @@ def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) ->
     return DataSpec(source="own" if is_own else "files" if paths else "kjv", paths=paths)
 
 
+def eval_paths_of(names: Sequence[str], base: Path | None) -> tuple[str, ...]:
+    """Returns the value of data.eval_paths."""
+    if missing := [name for name in names if not _exists(name)]:
+        raise UserError(
+            f"--eval-data {missing[0]}: no such file or folder; it takes files on this machine"
+        )
+    return tuple(_seen_from(base, name) for name in names)
+
+
 def _exists(pattern: str) -> bool:
     expanded = os.path.expanduser(pattern)
     return os.path.exists(expanded) or any(glob.iglob(expanded, recursive=True))

@@ -23,6 +23,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
+    eval_paths_of,
     pretrained_draft,
     rl_draft,
     suggests_vision,
@@ -85,6 +86,16 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
         metavar="PATH",
         help="files, folders or glob patterns, or one dataset on the hub; it is sent to the "
         "members. Images are in one folder per class (default: the King James Bible)",
+    )
+    parser.add_argument(
+        "--eval-data",
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="PATH",
+        help="your validation files for text or chats, in the formats of --data; the loss is "
+        "measured on them, and they are sent to the members (default: about 2 %% of --data is "
+        "held out)",
     )
     parser.add_argument(
         "--max-tokens",
@@ -178,6 +189,8 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
     draft = _rl_draft(arguments) if is_rl else _draft(arguments)
     if arguments.max_tokens:
         draft = _with_max_tokens(draft, arguments.max_tokens)
+    if arguments.eval_data:
+        draft = _with_eval_data(draft, arguments.eval_data, arguments.file.parent)
     end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), []
     if arguments.model and not is_rl and end == EndSpec():
         end = end if arguments.own_data else EndSpec(epochs=FINE_TUNING_EPOCHS)
@@ -219,6 +232,23 @@ def _with_max_tokens(draft: RunSpec, count: int) -> RunSpec:
     if count > TOKENS_MAX:
         raise UserError(f"--max-tokens: a run has room for {TOKENS_MAX:,} tokens, got {count:,}")
     return draft.model_copy(update={"data": draft.data.model_copy(update={"max_tokens": count})})
+
+
+def _with_eval_data(draft: RunSpec, names: list[str], base: Path) -> RunSpec:
+    if draft.traits.rolls_out:
+        raise UserError("--eval-data is not for rl, which holds out a part of its own tasks")
+    if not draft.traits.has_sequences:
+        raise UserError(
+            "--eval-data is not for vision; give --data a folder that has the folders train and "
+            "val, of which val is held out"
+        )
+    if draft.data.source == "own":
+        raise UserError(
+            "--eval-data cannot be combined with --own-data, where each member holds out a part "
+            "of its own data"
+        )
+    data = draft.data.model_copy(update={"eval_paths": eval_paths_of(names, base)})
+    return draft.model_copy(update={"data": data})
 
 
 def _rl_draft(arguments: argparse.Namespace) -> RunSpec:

@@ -14,5 +14,6 @@ room           Finds room for a model on this machine, and loads a run's base th
 run_writing    The steps of building a run that do not depend on its task.
 signing        Turns a draft into a run: builds it, tries it and signs it.
 trial          Tries a draft as a node would run it: same logits, and one training step.
+unsigned_keys  Keeps `data.eval_paths` in the first peer's directory, so that a change is noticed.
 vision_build   Builds a vision run, whose classes and head follow from its images.
 """

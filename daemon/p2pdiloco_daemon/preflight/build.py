@@ -174,13 +174,16 @@ def _write_data(
     if data_set is None:
         return _task_without_data(inputs), None, length
     files.data.mkdir(parents=True, exist_ok=True)
+    validation = data_set.validation
     with progress_bar("tokenizing") as progress:
         kind, examples = data_set.examples(progress)
+        held_out = validation.examples(kind, tokenizer) if validation else None
         if len(tokenizer) > (num_rows := probes.num_embeddings(model)):
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
+            held_out = held_out and (_embeddable(example, inputs, num_rows) for example in held_out)
         first = next(examples)
         examples, limit = chain([first], examples), draft.data.max_tokens
-        written = write_shards(examples, kind, tokenizer, length, files.data, limit)
+        written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     facts = DataFacts(
         files=inputs.report,
         num_examples=written.num_examples,
@@ -190,6 +193,8 @@ def _write_data(
         num_shards=written.num_shards,
         sample=tokenizer.decode(first.tokens),
         sample_targets=tokenizer.decode(first.tokens[first.is_target]),
+        validation_files=validation.report if validation else None,
+        num_validation=written.num_validation,
     )
     return draft.task or kind, facts, length if is_own else written.example_tokens_max
 

@@ -41,6 +41,9 @@ class DataFacts(BaseModel):
     sample: str
     """The first example, as the model sees it."""
     sample_targets: str
+    validation_files: DataReport | None = None
+    """Those of `data.eval_paths`. The held-out examples are then a sample of their examples."""
+    num_validation: int = 0
 
 
 class ImageFacts(BaseModel):
@@ -340,11 +343,24 @@ def _text_lines(data: DataFacts) -> list[str]:
             f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out; "
             f"{data.num_tokens:,} tokens, loss on {data.num_targets:,}"
         ),
+        *_validation_lines(data),
         f"first example: {_quoted(data.sample)}",
     ]
     if data.sample_targets != data.sample:
         lines.append(f"loss on: {_quoted(data.sample_targets)}")
     return lines
+
+
+def _validation_lines(data: DataFacts) -> list[str]:
+    if data.validation_files is None:
+        return []
+    count = f"{data.num_validation:,} example{'s' * (data.num_validation > 1)}"
+    if data.num_held_out < data.num_validation:
+        count = f"an even sample of the {count}"
+    return [
+        f"held out: {count} in data.eval_paths, and nothing of the training data",
+        *(f"held out: {line}" for line in data.validation_files.lines()),
+    ]
 
 
 def _prompt_lines(code: CodeFacts) -> list[str]:

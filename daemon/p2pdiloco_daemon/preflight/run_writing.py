@@ -124,6 +124,8 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
     @cache
     def data_files() -> set[Path]:
         found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
+        if draft.data.eval_paths and (validation := inputs.data.validation):
+            found += [Path(source.name) for source in validation.sources]
         return {path.resolve() for path in found}
 
     keep_origin(

@@ -15,6 +15,7 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec.toml import differences
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
+from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
@@ -92,7 +93,7 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
 
 def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
     names = ("the run", "the file")
-    run = existing.spec
+    run = with_unsigned_keys(existing.spec, path)
     completed = {"genesis": run.genesis, "protocol_version": run.protocol_version}
     problems = differences(run, draft.model_copy(update=completed), names)
     if existing.owner != owner.public_key:

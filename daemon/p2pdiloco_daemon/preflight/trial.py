@@ -58,6 +58,7 @@ from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
@@ -85,6 +86,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
+        keep_unsigned_keys(request.draft, request.directory)
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = try_task(files.localized(spec), files, inputs) if spec.code_digest else None

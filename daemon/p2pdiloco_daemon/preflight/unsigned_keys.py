@@ -1,0 +1,30 @@
+"""Keeps `data.eval_paths` in the first peer's directory, so that a later change is noticed.
+
+The key is not signed, which lets members of earlier releases join.
+"""
+
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.storage.files import write_whole
+
+_FILE = "genesis/eval-paths.json"
+_PATHS = TypeAdapter(tuple[str, ...])
+
+
+def keep_unsigned_keys(draft: RunSpec, directory: Path) -> None:
+    """Notes the keys of a draft that has been built in `directory`."""
+    write_whole(directory / _FILE, _PATHS.dump_json(draft.data.eval_paths), ())
+
+
+def with_unsigned_keys(run: RunSpec, directory: Path) -> RunSpec:
+    """Returns the run with the keys that its draft had. Earlier releases noted none."""
+    path = directory / _FILE
+    try:
+        paths = _PATHS.validate_json(path.read_bytes()) if path.exists() else ()
+    except ValidationError as error:
+        raise UserError(f"{path} is damaged; remove it, and the key data.eval_paths") from error
+    return run.model_copy(update={"data": run.data.model_copy(update={"eval_paths": paths})})

@@ -1,0 +1,91 @@
+"""Reads the owner's validation files, `data.eval_paths`, which are then the held-out data."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import blake2b
+from itertools import islice
+from pathlib import Path
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.examples import to_examples
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.reader import read_sources
+from p2pdiloco.data.records import DataReport, Document, Example, Record
+from p2pdiloco.data.sources import Source, file_sources
+from p2pdiloco.errors import UserError
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+
+RECORDS_MAX = 100_000
+"""Each takes some hundred bytes while the training data is compared with it."""
+
+_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "train")
+"""Of a file or folder that has several splits, the first of these is read."""
+
+
+class Validation:
+    """Reads the files at once, and raises UserError if they have no rows."""
+
+    def __init__(self, data: DataSpec, base: Path) -> None:
+        errors = []
+        for split in _SPLITS:
+            self.report = DataReport()
+            own = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
+            self._data = data.model_copy(update=own)
+            try:
+                with _naming_the_key():
+                    self.sources = file_sources(data.eval_paths, base, self.report, split)
+                    self._origins = {_digest(r): r.origin for r in self._records(DataReport())}
+                return
+            except UserError as error:
+                errors.append(error)
+        raise errors[0]
+
+    def without_its_files(self, sources: list[Source], report: DataReport) -> list[Source]:
+        """Returns the training sources that are left, as of a folder that has both kinds."""
+        ours = {Path(source.name).resolve() for source in self.sources}
+        left = []
+        for source in sources:
+            if source.kind == "file" and Path(source.name).resolve() in ours:
+                report.skip("held out by data.eval_paths", shown(source.name))
+            else:
+                left.append(source)
+        if not left:
+            raise UserError(
+                "data.eval_paths names every file of the training data, so nothing is left to "
+                "train on; name other files, or remove the key to hold out a part of these"
+            )
+        return left
+
+    def note_copy(self, record: Record, report: DataReport) -> None:
+        """Warns if a record of the training data is one of ours."""
+        if origin := self._origins.get(_digest(record)):
+            what = "a row that is trained on is also held out, which flatters the held-out loss"
+            report.warn(what, f"{record.origin} = {origin}")
+
+    def examples(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
+        """Yields the examples, in the format of the training data."""
+        records = self._records(self.report)
+        with _naming_the_key():
+            yield from to_examples(records, self._data, task, tokenizer, self.report)[1]
+
+    def _records(self, report: DataReport) -> Iterator[Record]:
+        records = (record for _, record in read_sources(self.sources, self._data, report))
+        yield from islice(records, RECORDS_MAX)
+        if beyond := next(records, None):
+            report.skip(f"all after the first {RECORDS_MAX:,} rows", beyond.origin)
+
+
+@contextmanager
+def _naming_the_key() -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        raise UserError(f"data.eval_paths (--eval-data): {error}") from error
+
+
+def _digest(record: Record) -> bytes:
+    content = record.text.strip() if isinstance(record, Document) else record.messages
+    return blake2b(json.dumps(content, sort_keys=True).encode(), digest_size=16).digest()
