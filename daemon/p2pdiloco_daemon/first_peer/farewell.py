@@ -16,6 +16,8 @@ COLUMNS_MAX = 160
 """Longer lines are hard to read."""
 ANSWER_LINES_MAX = 24
 """An untrained model may write nothing but line breaks."""
+_LAYOUT = "\n\xa0\u202f\u3000\u200c\u200d"
+"""The spaces and joiners of ordinary text, which Python does not count as printable."""
 
 
 def farewell(
@@ -62,7 +64,8 @@ def _answer(answer: Answer) -> Text:
 
 
 def _harmless(text: str) -> Text:
-    return Text("\n".join(map(escaped, text.expandtabs(4).replace("\r\n", "\n").split("\n"))))
+    plain = text.expandtabs(4).replace("\r\n", "\n")
+    return Text("".join(char if char in _LAYOUT else escaped(char) for char in plain))
 
 
 def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:

@@ -50,3 +50,8 @@ def test_data_and_answers_cannot_steer_the_terminal(tmp_path: Path, width: int) 
     assert all(line.isprintable() and cell_len(line) <= width for line in shown)
     assert all(line.startswith((" ", "prompt:", "before:", "after:")) for line in shown if line)
     assert all(each in "".join(shown) for each in (r"\x1b[2J", "[/b]:smile:", "[cut]", "[nothing]"))
+
+
+def test_the_joiners_and_spaces_of_ordinary_text_stay(tmp_path: Path) -> None:
+    sample = replace(SCORES.samples[0], prompt="a\u200cb\xa0c")
+    assert "prompt:  a\u200cb\xa0c" in lines_of(tmp_path, replace(SCORES, samples=[sample]), 100)

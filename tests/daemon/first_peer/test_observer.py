@@ -1,0 +1,49 @@
+"""The first peer tells its owner the result, and then its command."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace as Stub
+
+import pytest
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco_daemon.first_peer import observer as observers
+from p2pdiloco_daemon.first_peer.observer import Observer
+from p2pdiloco_daemon.status.whole_run import Evaluation
+from tests.daemon.first_peer.test_app import FOLLOWED, options_of
+
+
+@pytest.mark.parametrize("why_unscored", [None, "no room"])
+def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_unscored: str | None
+) -> None:
+    said, finished = list[str](), asyncio.Event()
+    node = Stub(strategy=Stub(tokens_merged=100), ending=Stub(explanation="confirmed"))
+    observer = Observer.__new__(Observer)
+    observer.shell, observer.why_unscored = Stub(node=node, finished=finished), why_unscored
+    observer.concluded = asyncio.Event()
+    observer._peer = Stub(options=replace(options_of(FOLLOWED, tmp_path), say=said.append))
+    observer._evaluator = evaluator = Stub(is_up_to_date=False, status=Evaluation)
+
+    async def concludes() -> bool:
+        await asyncio.sleep(5)
+        return observer.concluded.is_set()
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            telling = tasks.create_task(observer._tell_of_end())
+            assert not await concludes()
+            finished.set()
+            assert await concludes() == bool(why_unscored)
+            evaluator.is_up_to_date = True
+            assert await concludes() and said[-1].startswith("the run is finished after 100 ")
+            finished.clear()
+            assert not await concludes()
+            finished.set()
+            assert await concludes()
+            telling.cancel()
+
+    monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
+    run_virtual(main())
+    assert sum(words.startswith("the run is finished") for words in said) == 1
