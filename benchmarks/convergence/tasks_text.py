@@ -26,8 +26,8 @@ _SHARED: dict[str, JsonValue] = {
     "num_key_value_heads": 2,
     "tie_word_embeddings": True,
 }
-DENSE = _SHARED | {"model_type": "llama", "intermediate_size": 192}
-MIXTURE = _SHARED | {
+DENSE: dict[str, JsonValue] = _SHARED | {"model_type": "llama", "intermediate_size": 192}
+MIXTURE: dict[str, JsonValue] = _SHARED | {
     "model_type": "qwen3_moe",
     "num_experts": 4,
     "num_experts_per_tok": 2,

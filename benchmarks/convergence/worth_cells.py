@@ -50,7 +50,7 @@ class Cell:
 
 _TEXT = TextWorkload(DENSE)
 _WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
-_TEXT_1M = TextWorkload(DENSE | _WIDER | {"num_attention_heads": 4, "num_key_value_heads": 4})
+_TEXT_1M = TextWorkload({**DENSE, **_WIDER, "num_attention_heads": 4, "num_key_value_heads": 4})
 _VISION = VisionWorkload(FASHION_MNIST, has_experts=False)
 _TEXT_LADDER = {
     1: Rung(8, 1.2),

@@ -47,7 +47,8 @@ def swarm(spec: RunSpec, first: Path, steps: int, tokens_per_s: float) -> dict[s
     examples = list(Shard(files.data / HELD_OUT_SHARD))
     step_s = batch_size * float(np.mean([len(each.tokens) for each in examples])) / tokens_per_s
     targets = len(MEMBERS) * steps * batch_size * np.mean([each.num_targets for each in examples])
-    spec = RunSpec(**spec.model_dump(exclude_unset=True) | {"end": {"tokens": round(targets)}})
+    end = {"tokens": round(targets)}
+    spec = RunSpec.model_validate(spec.model_dump(exclude_unset=True) | {"end": end})
     tasks = {name: open_task(spec, files) for name in MEMBERS}
     trainers = {name: task.trainer(task.model(), name, "cpu", FIT) for name, task in tasks.items()}
     nodes = VirtualSwarm(first.parent / "members", spec, genesis_anchors(first, spec))

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import pairwise
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -192,7 +192,7 @@ def split_text(text: bytes, tokenizer: Tokenizer) -> Text:
             "knows: look at data.tokenizer and at where the text comes from"
         )
     return Text(
-        tokens=np.concatenate([tokens for _, tokens, _ in parts]),
+        tokens=cast(Tokens, np.concatenate([tokens for _, tokens, _ in parts])),
         training=tuple(r for r, part in zip(ranges, parts, strict=True) if not part[0]),
         held_out=tuple(r for r, _num_bytes in measured),
         held_out_bytes=sum(num_bytes for _r, num_bytes in measured),

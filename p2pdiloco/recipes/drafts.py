@@ -82,8 +82,9 @@ def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
     """Turns a draft of `fine_tuning` into one that learns from rewards."""
     answer_tokens = min(256, draft.data.sequence_length // 2)
     keys = {"num_groups": 12, "group_size": 8, "answer_tokens_max": answer_tokens} | rl_keys
-    tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": RlSpec(**keys)}
-    return RunSpec(**draft.model_dump(exclude_unset=True) | tables)
+    rl = RlSpec.model_validate(keys)
+    tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": rl}
+    return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
 
 
 def script_draft(

@@ -37,7 +37,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         of_run = settings | settings_of(started)
         settings |= {key: of_run[key] for key in recipe_for(draft).keys() - given_in(draft).keys()}
     try:
-        return RunSpec(**dict(_with(draft, settings)) | {"defaults": None})
+        return RunSpec.model_validate(dict(_with(draft, settings)) | {"defaults": None})
     except ValidationError as error:
         raise UserError(describe_errors(error, f"run {draft.name}")) from error
 

@@ -219,15 +219,15 @@ class _Server:
 
     async def merge(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.merge(*_content_key(request))
-        return await send_body(request, cast(Body, _or_404(body)), "merge", self.traffic)
+        return await send_body(request, _or_404(body), "merge", self.traffic)
 
     async def state(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.state(*_content_key(request))
-        return await send_body(request, cast(Body, _or_404(body)), "state", self.traffic)
+        return await send_body(request, _or_404(body), "state", self.traffic)
 
     async def audit_input(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.audit_input(*_content_key(request))
-        return await send_body(request, cast(Body, _or_404(body)), "audit", self.traffic)
+        return await send_body(request, _or_404(body), "audit", self.traffic)
 
     async def contribution(self, request: web.Request) -> web.StreamResponse:
         path = request.match_info

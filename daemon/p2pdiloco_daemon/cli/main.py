@@ -94,7 +94,9 @@ def escape_unencodable_output() -> None:
         sys.stdout.reconfigure(errors=_OUTPUT_ERRORS)
 
 
-def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
+def _escape(
+    error: UnicodeEncodeError | UnicodeDecodeError | UnicodeTranslateError,
+) -> tuple[str | bytes, int]:
     """Keeps the bytes of a path, so that it can be pasted, and escapes other text."""
     try:
         return codecs.lookup_error("surrogateescape")(error)

@@ -62,6 +62,7 @@ def _is_counter(metric: Metric) -> bool:
 
 def _series(status: Status) -> Iterator[tuple[Metric, dict[Hashable, float]]]:
     """Yields each metric with its known values, by their labels."""
+    value: Any  # a number, or one for each label
     for metric, value in (*_fields(status), *_labelled(status), *_sums(status), *_control(status)):
         values = sorted((value or {}).items()) if metric.by else [((), value)]
         yield metric, {key: number for key, number in values if number is not None}
