@@ -65,6 +65,8 @@ class MembersFile(BaseModel, frozen=True):
     """The sum of the speeds that the live members report."""
     num_orders: int = 0
     is_finished: bool = False
+    is_confirmed: bool | None = None
+    """Whether a member was seen to end with this model. Releases up to 0.3.0 do not tell."""
     members: tuple[MemberEntry, ...] = ()
 
 

@@ -51,6 +51,7 @@ class OrderWatcher:
                 self._observer.shell.post(self._listed(owner_file.invites))
         if self._observer:
             await self._observer.update_registry()
+            peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_confirmed)
         peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
             await asyncio.to_thread(self._save, peer.registry.file(is_running))

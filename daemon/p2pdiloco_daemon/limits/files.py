@@ -31,7 +31,7 @@ from p2pdiloco.limits.settings import NAMES, Limits
 from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
-from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE
+from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE, is_undelivered
 
 CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
@@ -109,6 +109,12 @@ def load_kept(directory: Path) -> ControlState:
 def load_record(directory: Path) -> Record:
     advice = "it holds this node's limits and pause, so remove it and set those again"
     return _load(directory / CONTROL_FILE, _RECORD, advice) or NEW_RECORD
+
+
+def why_ended(directory: Path) -> Literal["left", "finished"] | None:
+    """Says why the service starts no node. One that still owes the final model is started."""
+    ended = load_record(directory).ended
+    return None if ended == "finished" and is_undelivered(directory) else ended
 
 
 def save_record(directory: Path, record: Record) -> None:

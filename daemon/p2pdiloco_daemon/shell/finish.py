@@ -1,26 +1,30 @@
-"""Saves the final model of a finished run, and leaves."""
+"""Saves the final model of a finished run, sees that its owner gets it, and leaves."""
 
 import asyncio
 import logging
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.protocol.lineage import unpack_record
+from p2pdiloco_daemon.peers.client import Refused
+from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.node_directory import export_command as export_command
 from p2pdiloco_daemon.storage.store import Store
 
 RETRY_S = 5.0
 LAST_LOOK_S = 2.0
 """An open status page is updated once a second, and should show the end before the node leaves."""
+ASK_S = 5.0
+"""The first peer is asked this often whether it follows the merges, and has as long to answer."""
 
 logger = logging.getLogger(__name__)
-
-
-def export_command(directory: Path) -> str:
-    return f"p2pdiloco export model --from {shlex.quote(str(directory.absolute()))}"
 
 
 async def leave_when_finished(
@@ -34,12 +38,15 @@ async def leave_when_finished(
     while True:
         await final_model_saved(shell)
         await asyncio.sleep(LAST_LOOK_S)
+        is_owed = await _is_owed(shell)
         if shell.finished.is_set():
             break
+    await shell.storage.disk.run(_note_debt, shell.storage.store.directory, is_owed)
     node, command = shell.node, export_command(shell.storage.store.directory)
     tokens, how = node.strategy.tokens_merged, node.ending.explanation
     lines = [
         f"the run is finished after {tokens:,} {unit}s; {how}",
+        *([_owner_lacks_it(shell.storage.store.directory)] if is_owed and leave else ()),
         f"export the final model: {command}",
         *(() if leave else ["this node serves it until you press Ctrl-C"]),
     ]
@@ -47,6 +54,23 @@ async def leave_when_finished(
         say("\n".join(lines))
     if leave:
         leave()
+    elif is_owed:
+        shell.start(deliver(shell), "delivery")
+
+
+async def deliver(shell: NodeShell) -> None:
+    """Returns once the first peer has the final model or is found to keep none, or the run goes
+    on. The core does the serving."""
+    state = shell.node.state
+    while True:
+        await asyncio.sleep(ASK_S)
+        if not state.is_ending or (shell.finished.is_set() and not await _is_owed(shell)):
+            break
+    if state.is_ending:
+        await final_model_saved(shell)
+        has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
+        shell.tell(f"the owner's first peer {has}")
+    await shell.storage.disk.run(_note_debt, shell.storage.store.directory, False)
 
 
 async def final_model_saved(shell: NodeShell) -> None:
@@ -72,6 +96,41 @@ async def final_model_saved(shell: NodeShell) -> None:
             chain = shell.node.state.registers[state.fragment].chain
             if chain and shell.finished.is_set() and storage.replica.state(state.fragment) is state:
                 storage.load(state, tuple(chain.records), following=(), before=None)
+
+
+async def _is_owed(shell: NodeShell) -> bool:
+    """Whether the first peer lacks the final model, and would take it for all that we know."""
+    state = shell.node.state
+    if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
+        return False  # a run without orders has no observer
+    try:
+        async with asyncio.timeout(ASK_S):
+            await shell.exchange.get(state.config.genesis_donors[0], "/v1/message", 0)
+    except Expected as error:  # only a first peer that follows the merges has that route
+        return not (isinstance(error, Refused) and error.status == HTTPStatus.NOT_FOUND)
+    return True
+
+
+def _first_peer_has_it(shell: NodeShell) -> bool:
+    state = shell.node.state
+    first_peer = state.membership.members.get(state.config.genesis_donors[0])
+    heartbeat = first_peer.heartbeat if first_peer else None
+    return bool(heartbeat and heartbeat.is_drained and heartbeat.heads == state.heads)
+
+
+def _owner_lacks_it(directory: Path) -> str:
+    return (
+        "the owner's first peer was not seen to get the final model, so the owner may lack it; "
+        f"to serve it until it has: p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
+    )
+
+
+def _note_debt(directory: Path, is_owed: bool) -> None:
+    with logging_store_errors(), disk_access(path := directory / UNDELIVERED_FILE):
+        if is_owed:
+            path.touch()
+        else:
+            path.unlink(missing_ok=True)
 
 
 def _unsaved(store: Store, states: Sequence[FragmentState]) -> list[FragmentState]:

@@ -1,4 +1,4 @@
-"""The options of the last `join` or `bootstrap`, with which the service repeats it.
+"""The options of the last `join` or `bootstrap`, which its next start and the service repeat.
 
 DIR/join-options.json holds no invite, and nothing that the node remembers by itself.
 """
@@ -11,8 +11,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
-
-OPTIONS_FILE = "join-options.json"
+from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE as OPTIONS_FILE
 
 KEPT = (
     *("port", "listen", "via", "stay", "attach", "rollouts", "rollout_backend", "pacing_target"),

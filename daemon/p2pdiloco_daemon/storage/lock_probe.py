@@ -1,12 +1,17 @@
-"""Tells whether and where a directory's node runs, without a node's imports."""
+"""Tells whether and where a directory's node runs, and what it owes, without a node's imports."""
 
 import fcntl
 import json
+import os
 from contextlib import suppress
 from pathlib import Path
 
 JOIN_FILE = "join.json"
+SPEC_FILE = "run.spec"
+OPTIONS_FILE = "join-options.json"
 PAGE_FILE = "node-page.json"
+UNDELIVERED_FILE = "fragments/undelivered"
+"""An empty file, while a finished node has not seen the first peer hold the final model."""
 
 
 def is_in_use(directory: Path) -> bool:
@@ -17,6 +22,10 @@ def is_in_use(directory: Path) -> bool:
         except BlockingIOError:
             return True
     return False
+
+
+def is_undelivered(directory: Path) -> bool:
+    return os.path.exists(directory / UNDELIVERED_FILE)
 
 
 def page_port(directory: Path) -> int | None:

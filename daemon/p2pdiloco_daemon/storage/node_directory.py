@@ -9,6 +9,7 @@ DIR/orders.log      the owner's orders; see `order_file.py`
 """
 
 import json
+import shlex
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,8 +23,8 @@ from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE as JOIN_FILE
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE as SPEC_FILE
 
-SPEC_FILE = "run.spec"
 LISTEN_FILE = "listen.json"
 IDENTITY_FILE = "identity.key"
 
@@ -113,6 +114,10 @@ def open_directory(
     fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
     _write(directory / JOIN_FILE, json.dumps(fields, indent=1).encode())
     return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps)
+
+
+def export_command(directory: Path) -> str:
+    return f"p2pdiloco export model --from {shlex.quote(str(directory.absolute()))}"
 
 
 def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | None:

@@ -1,6 +1,7 @@
 """Whole nodes on a virtual clock reach the end of their run, and leave with its model on disk."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,12 @@ from protocol_builders import A, B
 from tiny_run import Swarm, new_run, old_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.shell.finish import leave_when_finished
+from p2pdiloco_daemon.peers.client import Refused, Unreachable
+from p2pdiloco_daemon.shell.finish import deliver, leave_when_finished
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 
 END_TOKENS = 100 * TOKENS_PER_STEP
 
@@ -43,6 +47,35 @@ def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(tmp_path
             assert tokens.lost == {AFTER_END: tokens.processed - tokens.merged}
 
     play_swarm(tmp_path, scenario, new_run(end={"tokens": 30 * TOKENS_PER_STEP}))
+
+
+@pytest.mark.parametrize("first_peer", ["online", "offline", "keeps no model"])
+def test_a_node_owes_the_final_model_until_the_first_peer_has_it(
+    tmp_path: Path, first_peer: str
+) -> None:
+    async def answer(peer: str, *_: object) -> None:
+        raise Refused(peer, 404, "") if first_peer == "keeps no model" else Unreachable()
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A)
+        owner, said = Member("first", None), list[str]()
+        if first_peer == "online":
+            VirtualSwarm.start(swarm, owner)
+        await swarm.train(1)
+        shell, state = swarm.nodes[A].shell, swarm.nodes[A].node.state
+        state.config = replace(state.config, genesis_donors=(swarm.peer("first"),))
+        shell.exchange.get = answer
+        await leave_when_finished(shell, said.append, lambda: None)
+        assert is_undelivered(tmp_path / A) == ("may lack" in said[0]) == (first_peer == "offline")
+        if first_peer == "offline":
+            delivering = asyncio.create_task(deliver(shell))
+            await swarm.train(600)
+            assert not delivering.done()
+            VirtualSwarm.start(swarm, owner)
+            await delivering
+            assert swarm.digests("first") == swarm.digests(A) and not is_undelivered(tmp_path / A)
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
 def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(

@@ -1,0 +1,77 @@
+"""A finished node without a learner, which serves the final model until the first peer has it."""
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from functools import partial
+
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.limits.resources import relief_to_follow
+from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.node.context import NodeContext, find_spec, node_context
+from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.shell.finish import deliver
+from p2pdiloco_daemon.shell.periodic import discover
+from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.system.signals import run_until, stop_signals
+
+SERVING = (
+    "the run is finished, but its owner may lack the final model; this node serves it, without "
+    "training, until the owner's first peer has it or you press Ctrl-C"
+)
+
+logger = logging.getLogger(__name__)
+
+
+async def run_delivery(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
+    """Returns whether the node is to start anew: after a pause, or because the run goes on."""
+    with stop_signals(options.supervisor_fd) as signalled:
+        async with (
+            control.watching(),
+            node_context(options, inherited, control, signalled) as context,
+        ):
+            goes_on = asyncio.Event()
+            await run_until(context.stop, _serve(context, goes_on))
+            if not (goes_on.is_set() or control.comes_back):
+                control.note_finished()
+    return (goes_on.is_set() or control.comes_back) and not signalled.is_set()
+
+
+async def _serve(context: NodeContext, goes_on: asyncio.Event) -> None:
+    signed = await find_spec(context)
+    relief = await asyncio.to_thread(relief_to_follow, signed.spec, False)
+    async with AsyncExitStack() as stack:
+        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
+        directory = context.node_dir.directory
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
+        opening = open_node(context, signed, storage, context.options.wants_credit)
+        node = await stack.enter_async_context(opening)
+        work = partial(_on_the_network, context, signed, node)
+        await stack.enter_async_context(context.network.working(work))
+        node.start()
+        for name, background in node.background_tasks().items():
+            node.shell.start(background, name)
+        try:
+            node.shell.tell(SERVING)
+            await deliver(node.shell)
+            if not node.shell.node.state.is_ending:
+                logger.info("the run goes on, so this node starts anew to train")
+                goes_on.set()
+        finally:
+            await node.shell.leave(GOODBYE_S)
+            node.shell.save()
+    context.stop.set()
+
+
+async def _on_the_network(
+    context: NodeContext, signed: SignedSpec, node: OpenNode, host: Host
+) -> None:
+    shell = node.shell
+    async with host.serving(
+        node.application(NodeContent(signed.pack(), shell.node, shell.storage))
+    ):
+        await discover(host, signed.run_id, shell, shell.storage, node.look_again)
