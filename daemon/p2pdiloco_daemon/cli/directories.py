@@ -1,4 +1,4 @@
-"""The default directories, and which node and first peer were started last."""
+"""The default directories, and the notes of which nodes and first peers were started."""
 
 import json
 import logging
@@ -10,9 +10,12 @@ from pathlib import Path
 from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FILE
 
 _LAST_NODE_FILE = "last-node.json"
 _LAST_FIRST_PEER_FILE = "last-first-peer"
+_FIRST_PEERS_FILE = "first-peers"
+"""The directories of the first peers before the last, each ended by a zero byte."""
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +73,7 @@ def remember_last_node(directory: Path) -> None:
 
 
 def last_node() -> Path:
-    """Returns the node that every command means by default. Raises UserError if there is none."""
+    """Returns the node that was joined last without --dir. Raises UserError if there is none."""
     note = data_directory() / _LAST_NODE_FILE
     try:
         directory = Path(json.loads(note.read_text(encoding="utf-8"))["directory"])
@@ -89,8 +92,12 @@ def last_node() -> Path:
 
 
 def remember_first_peer(directory: Path) -> None:
+    """Lets the commands find that directory, also once other first peers were started."""
     try:
         data_directory().mkdir(parents=True, exist_ok=True)
+        if (before := last_first_peer()) and before not in _earlier_first_peers():
+            with (data_directory() / _FIRST_PEERS_FILE).open("ab") as file:
+                file.write(bytes(before) + b"\0")
         (data_directory() / _LAST_FIRST_PEER_FILE).write_bytes(bytes(directory.resolve()))
     except (OSError, UserError) as error:
         logger.warning("`export` will need --from, and the owner's commands --dir: %s", error)
@@ -101,4 +108,42 @@ def last_first_peer() -> Path | None:
         directory = Path(os.fsdecode((data_directory() / _LAST_FIRST_PEER_FILE).read_bytes()))
     except OSError:
         return None
-    return directory if directory.is_absolute() and directory.is_dir() else None
+    return directory if directory.is_absolute() and os.path.isdir(directory) else None
+
+
+def known_directories() -> dict[Path, float]:
+    """Returns those of nodes and first peers, each with the time of its last start.
+
+    A node that was started with --dir is not known.
+    """
+    data, noted = data_directory(), {}
+    with suppress(UserError):
+        if os.path.exists((node := last_node()) / JOIN_FILE):
+            noted[node] = _modified_at(data / _LAST_NODE_FILE)
+    if first_peer := last_first_peer():
+        noted[first_peer] = _modified_at(data / _LAST_FIRST_PEER_FILE)
+    nodes = [path for path in data.glob("nodes/*") if os.path.exists(path / JOIN_FILE)]
+    first_peers = (*data.glob("bootstrap/*"), *_earlier_first_peers())
+    others = [*nodes, *(path for path in first_peers if os.path.exists(path / SPEC_FILE))]
+    return {
+        path: max(noted.get(path, 0.0), _started_at(path))
+        for path in (*noted, *(path.resolve() for path in others))
+    }
+
+
+def _earlier_first_peers() -> list[Path]:
+    with suppress(OSError):
+        names = (data_directory() / _FIRST_PEERS_FILE).read_bytes().split(b"\0")[:-1]
+        return [Path(os.fsdecode(name)) for name in names]
+    return []
+
+
+def _started_at(directory: Path) -> float:
+    """Each start writes the options. Before they were kept, only the lock tells."""
+    return _modified_at(directory / OPTIONS_FILE) or _modified_at(directory / "lock")
+
+
+def _modified_at(path: Path) -> float:
+    with suppress(OSError):
+        return path.stat().st_mtime
+    return 0.0

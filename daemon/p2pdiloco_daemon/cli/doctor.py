@@ -13,8 +13,15 @@ from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_daemon.cli.directories import (
     data_directory,
     directory_path,
-    last_node,
     node_directory,
+)
+from p2pdiloco_daemon.cli.local_runs import (
+    Need,
+    NoRunError,
+    Purpose,
+    add_run_choice,
+    local_peers,
+    take_directory,
 )
 from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
@@ -43,9 +50,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "node. The exit code is 1 if it finds a problem.",
     )
     parser.add_argument(
-        "invite", nargs="?", metavar="INVITE", help="a run to test (default: the one joined last)"
+        "invite", nargs="?", metavar="INVITE", help="a run to test (default: as --run)"
     )
-    parser.add_argument("--dir", type=directory_path, help="directory of the node, as for `join`")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--dir", type=directory_path, help="directory of the node, as for `join`")
+    add_run_choice(which)
     parser.add_argument(
         "--device",
         nargs="?",
@@ -60,6 +69,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in place of the other checks, compare every task on the device with the CPU for up "
         "to two minutes, and write a report without personal details",
     )
+    # This abbreviated --report before there was --run.
+    parser.add_argument("--r", dest="report", type=Path, help=argparse.SUPPRESS)
     parser.add_argument(
         "--listen",
         type=host_and_port,
@@ -83,6 +94,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     with interruptible():
         try:
+            arguments.dir = arguments.dir or _default_directory(invite, arguments.wanted_run)
             target, choices = within(DISK_S, lambda: _read(arguments, invite))
         except TimeoutError:
             raise UserError(
@@ -119,7 +131,7 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
 
 
 def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:
-    target, words = read_target(arguments.dir or _default_directory(invite), invite), None
+    target, words = read_target(arguments.dir, invite), None
     try:
         if target.directory and target.has_joined:
             words = remembered_options(target.directory)
@@ -155,13 +167,20 @@ def _preferences(kept: dict[str, str]) -> Preferences:
     )
 
 
-def _default_directory(invite: Invite | None) -> Path | None:
+def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None:
     """Returns None if this user has no data directory."""
-    with suppress(UserError):
-        return node_directory(invite.run_id) if invite else last_node()
-    with suppress(UserError):
-        return data_directory()
-    return None
+    if invite and wanted is not None:
+        raise UserError("INVITE and --run both name a run; leave out one of them")
+    try:
+        data = within(DISK_S, data_directory)
+    except UserError:
+        return None
+    if invite:
+        return node_directory(invite.run_id)
+    within(DISK_S, local_peers)  # the choice may wait for a person, and so has no deadline
+    with suppress(NoRunError):
+        return take_directory(wanted, Need.NODE, Purpose.READ)
+    return data
 
 
 def _with_controls(target: Target, directory: Path) -> Target:

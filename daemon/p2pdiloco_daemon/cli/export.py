@@ -11,8 +11,18 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.directories import directory_path, last_first_peer, last_node
-from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
+from p2pdiloco_daemon.cli.directories import directory_path
+from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.cli.local_runs import (
+    LocalPeer,
+    LocalRun,
+    Need,
+    NoRunError,
+    Purpose,
+    add_run_choice,
+    choose_run,
+    run_of,
+)
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
@@ -37,14 +47,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "the average of recent merged models.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
-    parser.add_argument(
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
         "--from",
         dest="node",
         type=directory_path,
         metavar="NODE_DIR",
-        help="directory of the node or first peer (default: of the run joined last, or else of "
-        "the run started last)",
+        help="directory of the node or first peer (default: the one with the run's newest model)",
     )
+    add_run_choice(source)
     which = parser.add_mutually_exclusive_group()
     which.add_argument(
         "--newest",
@@ -86,13 +97,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    node: Path = arguments.node or _default_source(arguments.best)
-    if not node.is_dir():
-        raise UserError(f"there is no node in {node}; name its directory with --from")
+    if arguments.node and not arguments.node.is_dir():
+        raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
+    local = run_of(arguments.node) if arguments.node else _default_run(arguments)
+    local.announce()
     for folder in remove_killed_exports(arguments.directory):
         print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
-    _ask_to_save(node)
+    source = _saved_source(local, arguments)
+    node = source.directory
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
@@ -101,6 +114,7 @@ def run(arguments: argparse.Namespace) -> int:
     from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
     quiet_libraries()
+    not_final = why_not_final(source, local)  # first, since a running peer may finish meanwhile
     exported = export_checkpoint(
         node,
         arguments.directory,
@@ -123,10 +137,8 @@ def run(arguments: argparse.Namespace) -> int:
             print("it is an average of the merged models up to then")
     else:
         _tell_how_recent(node)
-        if reason := why_not_final(node):
-            print(reason)
         print(_which_model(exported.averages))
-    for warning in exported.warnings:
+    for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.push is not None:
@@ -228,14 +240,20 @@ def _tell_how_recent(node: Path) -> None:
         )
 
 
-def _default_source(best: bool) -> Path:
-    first_peer = last_first_peer()
-    try:
-        return first_peer if best and first_peer else fresher(last_node())
-    except UserError:
-        if first_peer is None:
-            raise
-        return first_peer
+def _default_run(arguments: argparse.Namespace) -> LocalRun:
+    purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
+    if arguments.best:
+        with suppress(NoRunError):  # `_require_model` says what a node lacks
+            return choose_run(arguments.wanted_run, Need.FIRST_PEER, purpose)
+    return choose_run(arguments.wanted_run, Need.ANY, purpose)
+
+
+def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
+    """Returns the peer to export from, once it has saved what it holds."""
+    named = local.peers[0] if arguments.node else arguments.best and local.peer(Need.FIRST_PEER)
+    for peer in [named] if named else local.peers:
+        _ask_to_save(peer.directory)
+    return named or newest_peer(local)
 
 
 def _require_model(node: Path, best: bool) -> None:

@@ -1,66 +1,171 @@
-"""Checks whether a directory holds the newest model of its run."""
+"""Reads how far the model in a directory is, and whether it is its run's final one."""
 
+import json
 import shlex
 from contextlib import suppress
+from dataclasses import dataclass
+from math import floor
 from pathlib import Path
 
-from p2pdiloco_daemon.cli.directories import last_first_peer
-from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.protocol.lineage import Weight, unpack_record
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.cli.local_runs import LocalPeer, LocalRun, Need
+from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.files import read_head
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
 
 
-def fresher(node: Path) -> Path:
-    """Returns a stopped node's first peer if that has more merges, else the node."""
-    first_peer = _first_peer_of(node)
-    is_ahead = first_peer and not is_in_use(node) and _num_merges(first_peer) > _num_merges(node)
-    return first_peer if first_peer and is_ahead else node
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The model that a peer has saved."""
+
+    peer: LocalPeer
+    has_model: bool = False
+    num_merges: int = 0
+    epoch: int = 0
+    """The number of the last rollback that it follows."""
+    tokens: int = 0
+    unit: str = "token"
+    end_tokens: int | None = None
+    is_at_end: bool = False
+    """Whether the run's end is reached, or was ordered."""
+    is_final: bool = False
+
+    @property
+    def percent(self) -> float | None:
+        end = self.end_tokens
+        return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
+
+    @property
+    def words(self) -> str:
+        if self.end_tokens:
+            return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
+        return f"{self.tokens:,} {self.unit}s merged" + ("" if self.is_at_end else ", no end set")
 
 
-def why_not_final(source: Path) -> str | None:
-    """Says where a newer model than that in `source` is, or may be."""
-    if (other := fresher(source)) != source:
-        more = plural(_num_merges(other) - _num_merges(source), "more merge")
-        return f"the run's first peer has {more}; export with --from {shlex.quote(str(other))}"
-    first_peer = _first_peer_of(source)
-    known = read_members(first_peer) if first_peer else None
-    if (
-        not (first_peer and known)
-        or known.is_finished
-        or (source != first_peer and is_in_use(source))
-    ):
-        return None
-    if not (num := sum(member.is_alive for member in known.members)):
-        return None
-    if is_in_use(first_peer):
-        return f"the run goes on with {plural(num, 'member')}; export again once they have ended"
-    if _num_merges(source) > _num_merges(first_peer):
-        return None
-    return (
-        f"the run went on with {plural(num, 'member')} when its first peer stopped; to fetch what "
-        "they have learnt since, start `p2pdiloco bootstrap` again while one of them is running, "
-        "or ask one for an export"
+def standing_of(peer: LocalPeer, run: LocalRun) -> Standing:
+    """Takes the end from the orders of the run's first peer too. Raises UserError for damage."""
+    directory = peer.directory
+    signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
+    if signed is None:
+        return Standing(peer=peer)
+    heads = [head for folder in directory.glob("fragments/[0-9]*") if (head := _head(folder))]
+    spec, log = signed.spec, _orders(signed, run)
+    tokens = min((weight.tokens_total for _, weight in heads), default=0)
+    if spec.sync.gossips:
+        tokens = _tallied(directory) // spec.sync.num_fragments
+    amended = log.amendment.end_tokens
+    end = spec.end_tokens if amended is None else amended or None
+    is_at_end = log.has_finish or (end is not None and tokens >= end)
+    return Standing(
+        peer=peer,
+        has_model=len(heads) == spec.sync.num_fragments,
+        num_merges=sum(version for version, _ in heads),
+        epoch=min((weight.epoch for _, weight in heads), default=0),
+        tokens=tokens,
+        unit=spec.traits.unit,
+        end_tokens=end,
+        is_at_end=is_at_end,
+        is_final=is_at_end and _has_finished(peer),
     )
 
 
-def _first_peer_of(directory: Path) -> Path | None:
-    if not (directory / JOIN_FILE).exists():
-        return directory
-    first_peer = last_first_peer()
-    with suppress(OSError):
-        if first_peer and len({(d / SPEC_FILE).read_bytes() for d in (directory, first_peer)}) == 1:
-            return first_peer
+def newest_peer(run: LocalRun) -> LocalPeer:
+    """Returns the peer with the newest model. Among equals it is the first peer, which has the
+    longest average and knows whom to credit."""
+    if len(run.peers) == 1:
+        return run.peers[0]
+    standings = _readable(run)
+    return max(standings, key=lambda s: (_rank(s), not s.peer.is_node)).peer
+
+
+def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
+    """Says how far the model of `source` is, and where a newer one is or may be."""
+    own, best = standing_of(source, run), max(_readable(run), key=_rank)
+    if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
+        return None
+    if _rank(best) > _rank(own):
+        which = "the final one" if best.is_final else "a newer one"
+        advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
+    else:
+        advice = _advice(source, own.is_at_end)
+    return f"this is not the final model of the run ({own.words}); {advice}"
+
+
+def _advice(source: LocalPeer, is_at_end: bool) -> str:
+    members = (read_members(source.directory) or MembersFile()).members
+    if source.is_running and (source.is_node or any(each.is_alive for each in members)):
+        return "the run goes on, so export again once it is finished"
+    if source.is_node:
+        return "`p2pdiloco join` fetches what the others have learnt since, and goes on"
+    fetch = "keep the first peer running" if source.is_running else "start the first peer again"
+    doubt = "no member has confirmed it as the last. " if is_at_end else ""
+    if not members:
+        return f"{doubt}no member has taken part yet"
+    return (
+        f"{doubt}its {plural(len(members), 'member')} may hold a newer one: {fetch}, and have one "
+        "of them run `p2pdiloco join`"
+    )
+
+
+def _readable(run: LocalRun) -> list[Standing]:
+    """A damaged directory counts as empty, so that it does not hide a sound one."""
+    standings = []
+    for peer in run.peers:
+        try:
+            standings.append(standing_of(peer, run))
+        except UserError:
+            standings.append(Standing(peer=peer))
+    return standings
+
+
+def _rank(standing: Standing) -> tuple[bool, int, bool, int]:
+    """A rollback and the run's end outrank merges, which a node may have made alone."""
+    return standing.has_model, standing.epoch, standing.is_final, standing.num_merges
+
+
+def _has_finished(peer: LocalPeer) -> bool:
+    if peer.is_node:
+        with suppress(UserError):  # a damaged file of limits must not keep the model in
+            if load_record(peer.directory).ended == "finished":
+                return True
+        return is_undelivered(peer.directory)
+    known = read_members(peer.directory) or MembersFile()
+    return known.is_finished if known.is_confirmed is None else known.is_confirmed
+
+
+def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
+    if first_peer := run.peer(Need.FIRST_PEER):
+        with suppress(UserError):  # the owner's commands tell of the damage
+            log = OwnerFiles(first_peer.directory, signed).orders()
+            if log.orders:
+                return log
+    logs = (load_orders(peer.directory, signed.run_id, signed.owner) for peer in run.peers)
+    return max(logs, key=lambda log: len(log.orders))
+
+
+def _head(folder: Path) -> tuple[int, Weight] | None:
+    """Returns a fragment's newest version that reads. The store names its files by version."""
+    files = [p for p in folder.glob("*") if p.suffix in (".snapshot", ".merge")]
+    versions = sorted(((int(p.stem), p) for p in files if p.stem.isdecimal()), reverse=True)
+    for version, path in versions:
+        with suppress(P2PDilocoError, ValueError):  # a running node may have pruned it
+            record = read_head(path, int(folder.name), version).record
+            return version, unpack_record(record).weight if record else Weight()
     return None
 
 
-def _num_merges(directory: Path) -> int:
-    """Sums the fragments' newest versions, which are the names of the store's files."""
-    return sum(
-        max((int(path.stem) for path in folder.glob("*") if _is_state(path)), default=0)
-        for folder in directory.glob("fragments/[0-9]*")
-    )
-
-
-def _is_state(path: Path) -> bool:
-    return path.suffix in (".snapshot", ".merge") and path.stem.isdecimal()
+def _tallied(directory: Path) -> int:
+    """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+        tally = json.loads((directory / "node.json").read_bytes())["core"]["tally"]
+        return sum(int(count) for _, count in tally)
+    return 0

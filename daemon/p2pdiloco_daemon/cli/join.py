@@ -4,9 +4,12 @@ These are its options; `node_process` carries it out.
 """
 
 import argparse
+from functools import partial
 
 from p2pdiloco_daemon.cli.directories import directory_path
+from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
+from p2pdiloco_daemon.cli.local_runs import add_run_choice
 from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, add_announce_option, host_and_port, port_number
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
@@ -20,8 +23,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="take part in a run",
         description="Runs a node that trains in the run of the INVITE until the run is finished "
         "or you press Ctrl-C (twice: stop at once). Without INVITE it goes on with the run joined "
-        "last. It needs no account and no open port, and writes only into its directory. Its "
-        "status page says what it is doing.",
+        "last. It takes the options of its last start, unless you give others. It needs no account "
+        "and no open port, and writes only into its directory. Its status page says what it is "
+        "doing.",
     )
     parser.add_argument(
         "invite",
@@ -29,22 +33,28 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="INVITE",
         help="the line starting with p2pdiloco: that the run's owner sent",
     )
-    parser.add_argument(
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
         "--dir",
         type=directory_path,
         help="directory of the node: its key and checkpoints (default: one per run under "
         "the person's data directory, which a later `join` without INVITE finds again)",
     )
+    add_run_choice(which, "the one joined last")
+    add_forget_option(parser)
     parser.add_argument(
         "--port",
+        action=Typed,
         type=port_number,
         default=STATUS_PORT,
-        help="port of the status page, on this machine only (default: %(default)s)",
+        help="port of the status page, on this machine only (default: %(default)s, or else a free "
+        "one)",
     )
     parser.add_argument(
         "--unless-ended",
         action="store_true",
-        help="exit at once if the node has left or its run is finished; for a start at login",
+        help="exit at once if the node has left or its run is finished and the owner has the "
+        "final model; for a start at login",
     )
     parser.add_argument(
         "--stay",
@@ -76,13 +86,21 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--handover-fd", type=int, help=argparse.SUPPRESS
     )  # see `control.inherited`
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=run, typed=frozenset())
+
+
+def own_parser() -> argparse.ArgumentParser:
+    """Returns a parser of the words after `join`."""
+    commands = argparse.ArgumentParser(prog="p2pdiloco").add_subparsers()
+    add_parser(commands)
+    return commands.choices["join"]
 
 
 def _add_network_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("among the other nodes")
     group.add_argument(
         "--listen",
+        action=Typed,
         type=host_and_port,
         default=("0.0.0.0", 0),
         metavar="HOST:PORT",
@@ -122,6 +140,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--rollout-backend",
+        action=Typed,
         choices=BACKENDS,
         default=TORCH,
         help="what generates: p2pdiloco's own engine, or vLLM, which is installed apart "
@@ -140,6 +159,7 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("devices")
     group.add_argument(
         "--device",
+        action=Typed,
         default="auto",
         help="where to train: auto, cpu, cuda, cuda:1, xpu, mps (default: auto, the GPU with the "
         "most free memory, if there is one)",
@@ -148,6 +168,7 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         *("--de", "--dev", "--devi", "--devic"),
         dest="device",
+        action=Typed,
         default=argparse.SUPPRESS,
         help=argparse.SUPPRESS,
     )
@@ -187,6 +208,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
     group.add_argument(
         "--precision",
+        action=Typed,
         choices=("auto", "float32", "bf16", "fp16", "4bit"),
         default="auto",
         help="of training, of rollouts and of a frozen base; 4bit needs a run with an adapter, and "
@@ -200,6 +222,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--gradient-checkpointing",
+        action=Typed,
         choices=("auto", "on", "off"),
         default="auto",
         help="compute activations again instead of keeping them: less memory, slower steps",
@@ -216,4 +239,4 @@ def run(arguments: argparse.Namespace) -> int:
     # imported late, as the other commands need none of it
     from p2pdiloco_daemon.cli.node_process import run_join
 
-    return run_join(arguments)
+    return run_join(arguments, partial(recall_options, own_parser()))

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco_daemon.cli.local_runs import Purpose
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.first_peer.member_label import label_of
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
@@ -36,7 +37,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    listing = listing_of(OwnedRun.open(arguments))
+    listing = listing_of(OwnedRun.open(arguments, Purpose.READ))
     if arguments.json:
         print(json.dumps(listing, indent=1))
     else:

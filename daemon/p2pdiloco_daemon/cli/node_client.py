@@ -1,8 +1,4 @@
-"""Finds the node that a command means, and talks to it over loopback HTTP.
-
-A command that names no node means the node joined last, `directories.last_node`. The commands
-that need only a directory (`join`, `export`, `doctor`, `service`) call that function themselves.
-"""
+"""Finds the node that a command means, and talks to it over loopback HTTP."""
 
 import argparse
 import json
@@ -20,7 +16,16 @@ from typing import Any, TypeVar
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco_daemon.cli.directories import directory_path, last_node
+from p2pdiloco_daemon.cli.directories import directory_path
+from p2pdiloco_daemon.cli.local_runs import (
+    LocalRun,
+    Need,
+    NoRunError,
+    Purpose,
+    add_run_choice,
+    choose_run,
+    run_of,
+)
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.figures import JsonObject
@@ -58,41 +63,55 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--port",
         type=port_number,
-        help="port of the node's status page (default: that of the node joined last, or "
+        help="port of the status page (default: that of the run's node, or "
         f"{STATUS_PORT} if there is none)",
     )
-    group.add_argument(
-        "--dir", type=directory_path, help="directory of the node (default: the node joined last)"
-    )
+    group.add_argument("--dir", type=directory_path, help="directory of the node")
+    add_run_choice(group)
 
 
 def find_target(arguments: argparse.Namespace) -> Target:
-    """Returns the node of --port or --dir, else the one joined last, else the one on STATUS_PORT.
-
-    If the node joined last is stopped and another member runs on that port, that one is meant, as
-    in 0.2.0, and a line on stderr says so.
-    """
+    """Returns the node of --port or --dir, else as `default_target`."""
     if arguments.port is not None:
         return Target(port=arguments.port)
     if arguments.dir is not None:
         refuse_relay(arguments.dir)
-        return _in_directory(arguments.dir)
+        return in_directory(arguments.dir)
+    target, _ = default_target(arguments.wanted_run, Need.NODE, Purpose.CHANGE)
+    assert target
+    return target
+
+
+def default_target(
+    wanted: str | None, need: Need, purpose: Purpose
+) -> tuple[Target | None, LocalRun | None]:
+    """Returns the node of the chosen run, if it has one here, and that run.
+
+    If that node is stopped and one that was started with --dir runs on STATUS_PORT, the latter is
+    meant, as in 0.2.0, and a line on stderr says so.
+    """
     try:
-        last = _in_directory(directory := last_node())
-    except UserError:
-        if _status_or_none(STATUS_PORT):
-            return Target(port=STATUS_PORT)
-        raise
-    if last.port or not (other := _status_or_none(STATUS_PORT)) or not other.get("learner"):
-        return last
-    if os.path.realpath(str(other.get("directory"))) == os.path.realpath(directory):
-        return Target(STATUS_PORT, directory)  # a full disk has kept it from noting its port
-    print(
-        f"p2pdiloco: the node joined last is stopped, so this is the node on port {STATUS_PORT}; "
-        f"name the other with --dir {shlex.quote(str(directory))}",
-        file=sys.stderr,
-    )
-    return Target(port=STATUS_PORT)
+        run = choose_run(wanted, need, purpose)
+    except NoRunError:
+        if not (other := _status_or_none(STATUS_PORT)):
+            raise
+        return _on_default_port(other)
+    node = run.peer(Need.NODE)
+    target = in_directory(node.directory) if node else None
+    is_up = target and target.port
+    if not is_up and (other := _status_or_none(STATUS_PORT)) and other.get("learner"):
+        if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
+            target = Target(STATUS_PORT, node.directory)  # a full disk kept it from noting its port
+        elif wanted is None:
+            if node:
+                print(
+                    "p2pdiloco: the node joined last is stopped, so this is the node on port "
+                    f"{STATUS_PORT}; name the other with --dir {shlex.quote(str(node.directory))}",
+                    file=sys.stderr,
+                )
+            return _on_default_port(other)
+    run.announce()
+    return target, run
 
 
 def read_status(port: int) -> JsonObject:
@@ -124,7 +143,7 @@ def send_request(
                 "p2pdiloco; name the port of its status page with --port"
             )
         time.sleep(RETRY_S)
-        target = _in_directory(target.directory)
+        target = in_directory(target.directory)
     return target, _post(target.port, action, fields)
 
 
@@ -143,7 +162,7 @@ def is_listening(port: int) -> bool:
     return True
 
 
-def _in_directory(directory: Path) -> Target:
+def in_directory(directory: Path) -> Target:
     if not (directory / JOIN_FILE).exists():
         raise UserError(
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
@@ -153,6 +172,13 @@ def _in_directory(directory: Path) -> Target:
     if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
         return Target(port, directory)
     return Target(directory=directory)
+
+
+def _on_default_port(status: JsonObject) -> tuple[Target, LocalRun | None]:
+    run = run_of(Path(status["directory"])) if status.get("directory") else None
+    if run:
+        run.announce()
+    return Target(port=STATUS_PORT), run
 
 
 def _status_or_none(port: int) -> JsonObject | None:

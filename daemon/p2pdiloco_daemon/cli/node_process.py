@@ -12,9 +12,10 @@ import asyncio
 import glob
 import logging
 import os
+import socket
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -29,12 +30,13 @@ from p2pdiloco.protocol.names import checked_name
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.directories import last_node, node_directory, remember_last_node
+from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
 from p2pdiloco_daemon.cli.limit_flags import given_limits
-from p2pdiloco_daemon.cli.ports import announced_addresses, require_free
+from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.cli.ports import STATUS_PORT, announced_addresses, require_free
 from p2pdiloco_daemon.limits.backends import require_backend
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, load_record, note_page
+from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.requests import after_request
 from p2pdiloco_daemon.limits.sensors import this_machine
@@ -43,7 +45,8 @@ from p2pdiloco_daemon.node.handover import InheritedFds, hand_over, take_over
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
-from p2pdiloco_daemon.storage.join_options import option_words, remember_options
+from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
@@ -57,18 +60,21 @@ _ENDED = {"left": "this node has left its run", "finished": "this node's run is 
 logger = logging.getLogger(__name__)
 
 
-def run_join(arguments: argparse.Namespace) -> int:
-    machine = this_machine()
+def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> int:
+    """`recall` adds the options of the last start to `arguments`."""
+    machine, options_before = this_machine(), None
     if arguments.handover_fd is not None:
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
     else:
-        _check(arguments)
-        if arguments.unless_ended and (ended := load_record(arguments.dir).ended):
+        _check(arguments, recall)
+        if arguments.unless_ended and (ended := why_ended(arguments.dir)):
             print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
             return 0
+        with suppress(UserError):  # damaged ones are replaced
+            options_before = remembered_options(arguments.dir) or ()
         inherited, state = _claim_directory(arguments, machine)
-    with closing(inherited):
+    with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
         control = Controller(arguments.dir, state, machine, spare=not arguments.attach)
         if arguments.data and control.status.pause:  # It may end before it has read them.
             with logging_store_errors():
@@ -80,6 +86,17 @@ def run_join(arguments: argparse.Namespace) -> int:
         if step is Next.RUN:
             _run_node(arguments, inherited, control, start_anew)
     return 0
+
+
+@contextmanager
+def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Iterator[None]:
+    """Keeps an option that the run or the machine refuses from failing the next start too."""
+    try:
+        yield
+    except UserError:
+        if options is not None:
+            remember_options(directory, options)
+        raise
 
 
 def handover_options(arguments: argparse.Namespace) -> list[str]:
@@ -97,8 +114,13 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
     ]
 
 
-def _check(arguments: argparse.Namespace) -> None:
+def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> None:
     """Tells mistakes before anything is written, and resolves the paths in `arguments`."""
+    arguments.is_default_dir = arguments.dir is None
+    arguments.dir = _directory(arguments)
+    # The service, a script and the demo name the directory, and give all options each time.
+    if arguments.is_default_dir or arguments.supervisor_fd is None:
+        recall(arguments)
     require_backend(arguments.rollout_backend)
     _require_compatible_devices(arguments)
     _preferences(arguments)
@@ -106,8 +128,10 @@ def _check(arguments: argparse.Namespace) -> None:
     arguments.data = [_data_path(name) for name in arguments.data or ()]
     if arguments.base is not None:
         _base_folder(arguments.base)
-    arguments.is_default_dir = arguments.dir is None
-    arguments.dir = _directory(arguments.invite, arguments.dir)
+    if arguments.invite is None and not arguments.dir.is_dir():
+        raise UserError(
+            f"there is no node in {arguments.dir}; give its invite: p2pdiloco join INVITE --dir ..."
+        )
     refuse_relay(arguments.dir)
 
 
@@ -116,7 +140,8 @@ def _claim_directory(
 ) -> tuple[InheritedFds, ControlState]:
     """Locks the directory, and stores in it what the invite and the options say."""
     directory: Path = arguments.dir
-    require_free("127.0.0.1", arguments.port, "--port")
+    if _insists_on_port(arguments):
+        require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
     require_free(host, port, "--listen")
     if announced_addresses(arguments.announce) and not port:
@@ -137,11 +162,26 @@ def _claim_directory(
         record = _record_at_join(state.record, arguments, machine)
         state.record, state.is_record_saved = record, record == state.record
         remember_options(directory, option_words(arguments))
-        inherited = InheritedFds(lock, listen_for_page(arguments.port))
+        inherited = InheritedFds(lock, _page_socket(arguments))
         stack.pop_all()
     note_page(directory, inherited.port)
     logger.info("the status page is at %s", inherited.page_url)
     return inherited, state
+
+
+def _insists_on_port(arguments: argparse.Namespace) -> bool:
+    """The service names the default port too, although nobody has asked for it."""
+    is_default = arguments.unless_ended and arguments.port == STATUS_PORT
+    return "port" in arguments.typed and not is_default
+
+
+def _page_socket(arguments: argparse.Namespace) -> socket.socket:
+    if _insists_on_port(arguments):
+        return listen_for_page(arguments.port)
+    with suppress(UserError):
+        return listen_for_page(arguments.port)
+    logger.warning("port %d is taken, so the status page gets a free one", arguments.port)
+    return listen_for_page(0)
 
 
 def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
@@ -173,11 +213,15 @@ def _run_node(
     start_anew: Callable[[], NoReturn],
 ) -> None:
     from p2pdiloco_daemon.node.app import run_node
+    from p2pdiloco_daemon.node.delivery import run_delivery
 
+    keeps_serving = arguments.stay or arguments.attach
+    delivers = is_undelivered(arguments.dir) and not keeps_serving
+    run = run_delivery if delivers else run_node
     # The exec comes before the runner closes, which would wait for downloads in threads.
     with closing(asyncio.Runner()) as runner:
-        with nullcontext() if arguments.attach else running_forkserver() as forkserver:
-            comes_back = runner.run(run_node(_options(arguments, forkserver), inherited, control))
+        with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
+            comes_back = runner.run(run(_options(arguments, forkserver), inherited, control))
         if comes_back:
             start_anew()
 
@@ -270,15 +314,13 @@ def _base_folder(name: str) -> Path:
     return Path(path).absolute()
 
 
-def _directory(invite: str | None, chosen: Path | None) -> Path:
-    if invite is None:
-        directory = chosen or last_node()
-        if not directory.is_dir():
-            raise UserError(
-                f"there is no node in {directory}; give its invite: p2pdiloco join INVITE --dir ..."
-            )
-        return directory
-    parsed = read_invite(invite)
+def _directory(arguments: argparse.Namespace) -> Path:
+    chosen: Path | None = arguments.dir
+    if arguments.invite is None:
+        return chosen or take_directory(arguments.wanted_run, Need.NODE, Purpose.START)
+    if arguments.wanted_run is not None:
+        raise UserError("INVITE and --run both name a run; leave out one of them")
+    parsed = read_invite(arguments.invite)
     directory = chosen or node_directory(parsed.run_id)
     if not os.path.exists(directory / JOIN_FILE):
         parsed.require_unexpired(time.time())

@@ -13,7 +13,8 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.directories import directory_path, last_first_peer
+from p2pdiloco_daemon.cli.directories import directory_path
+from p2pdiloco_daemon.cli.local_runs import Need, Purpose, add_run_choice, take_directory
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -28,11 +29,9 @@ STALE_S = 10 * WRITE_PERIOD_S
 
 
 def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
-    parser.add_argument(
-        "--dir",
-        type=directory_path,
-        help="directory of the run's first peer (default: of the run started last)",
-    )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--dir", type=directory_path, help="directory of the run's first peer")
+    add_run_choice(which)
     if signs:
         parser.add_argument(
             "--key",
@@ -50,13 +49,8 @@ class OwnedRun:
     key_path: Path | None
 
     @classmethod
-    def open(cls, arguments: argparse.Namespace) -> "OwnedRun":
-        directory: Path | None = arguments.dir or last_first_peer()
-        if directory is None:
-            raise UserError(
-                "no run was started on this machine; start one with `p2pdiloco bootstrap FILE`, "
-                "or name the directory of its first peer with --dir"
-            )
+    def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
+        directory = arguments.dir or take_directory(arguments.wanted_run, Need.FIRST_PEER, purpose)
         is_members = (directory / JOIN_FILE).exists()
         signed = read_signed_spec(directory) if directory.is_dir() and not is_members else None
         if signed is None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Rollback
+from p2pdiloco_daemon.cli.local_runs import Purpose
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
@@ -35,7 +36,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    only_lists = not arguments.best and arguments.to is None
+    owned = OwnedRun.open(arguments, Purpose.READ if only_lists else Purpose.CHANGE)
     if not owned.spec.security.by_invite:
         raise UserError(
             f"the run {owned.spec.name} cannot go back, because its spec lacks "
@@ -44,7 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
     _ask_to_save(owned)
     disk = KeptStates(kept_folder(owned.files.directory), Scratch(None))
     states = disk.listed()
-    if not (arguments.best or arguments.to is not None):
+    if only_lists:
         print(_table(states) if states else _none_kept(owned))
         return 0
     _go_back(owned, disk, _choose(owned, states, arguments.to))

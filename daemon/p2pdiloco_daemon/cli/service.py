@@ -10,14 +10,10 @@ from pathlib import Path
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.directories import (
-    data_directory,
-    last_first_peer,
-    last_node,
-    relay_directory,
-)
+from p2pdiloco_daemon.cli.directories import data_directory, relay_directory
+from p2pdiloco_daemon.cli.local_runs import Need, add_run_choice, take_directory
 from p2pdiloco_daemon.first_peer.directory import FOLDER
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.files import why_ended
 from p2pdiloco_daemon.service.job import (
     FIRST_PEER,
     NODE,
@@ -57,12 +53,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "run is finished. A first peer or a relay must have run once, and keeps the options of "
         "that start. Each user has one service of each kind, which this replaces.",
     )
-    installing.add_argument(
-        "--dir",
-        type=Path,
-        help="directory of the node, first peer or relay (default: that of the run joined last, "
-        "of the first peer started last, or the relay's default)",
-    )
+    which = installing.add_mutually_exclusive_group()
+    which.add_argument("--dir", type=Path, help="directory of the node, first peer or relay")
+    add_run_choice(which)
     installing.add_argument(
         "options",
         nargs="*",
@@ -87,10 +80,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
                 const=role,
                 help=f"the service of this machine's {role.noun}",
             )
+    # This abbreviated --relay before there was --run.
+    installing.add_argument(
+        "--r", dest="role", action="store_const", const=RELAY, help=argparse.SUPPRESS
+    )
 
 
 def run_install(arguments: argparse.Namespace) -> int:
-    role, directory = _chosen_peer(arguments.role, arguments.dir)
+    chosen = arguments.dir or _default_directory(arguments.role, arguments.wanted_run)
+    role, directory = _chosen_peer(arguments.role, chosen)
     options = _options(role, directory, arguments.options)
     notes = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
     job = Job(Path(sys.executable), notes, directory, options or (), role)
@@ -159,26 +157,24 @@ def _manager(role: Role) -> ServiceManager:
     return Launchd(role) if sys.platform == "darwin" else Systemd(role)
 
 
-def _chosen_peer(role: Role | None, chosen: Path | None) -> tuple[Role, Path]:
+def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
     """Without a role, the files of the directory tell it. The peer must have run there."""
-    directory = Path(os.path.realpath(os.path.expanduser(chosen or _default_directory(role))))
+    directory = Path(os.path.realpath(os.path.expanduser(chosen)))
     found = [each for each, mark in _MARKS.items() if os.path.exists(directory / mark)]
     role = role or next(iter(found), NODE)
     if role not in found or (role == NODE and RELAY in found):
         raise UserError(_start_once(role, directory))
-    if ended := load_record(directory).ended:
+    if ended := why_ended(directory):
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     return role, directory
 
 
-def _default_directory(role: Role | None) -> Path:
-    if role == RELAY:
-        return relay_directory()
-    if role != FIRST_PEER:
-        return last_node()
-    if directory := last_first_peer():
-        return directory
-    raise UserError("no first peer has run on this machine; do that once: p2pdiloco bootstrap FILE")
+def _default_directory(role: Role | None, wanted: str | None) -> Path:
+    if role != RELAY:
+        return take_directory(wanted, Need.FIRST_PEER if role == FIRST_PEER else Need.NODE)
+    if wanted is not None:
+        raise UserError("--run chooses a node or a first peer; name a relay's directory with --dir")
+    return relay_directory()
 
 
 def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ...] | None:
@@ -209,18 +205,16 @@ def _start_once(role: Role, directory: Path) -> str:
 
 def _join_options(words: Sequence[str]) -> tuple[str, ...]:
     """Checks them with the parser of `join`, which exits if it finds a mistake."""
-    commands = argparse.ArgumentParser(prog="p2pdiloco").add_subparsers()
-    join.add_parser(commands)
-    given, defaults = (commands.choices["join"].parse_args(each) for each in (words, []))
+    given, defaults = (join.own_parser().parse_args(each) for each in (words, []))
     if given.invite:
         raise UserError(
             "the service takes no invite, which is a secret; run `p2pdiloco join INVITE` once, "
             "and then `p2pdiloco service install`"
         )
-    if given.dir:
-        raise UserError("put --dir before the `--`")
+    if given.dir or given.wanted_run:
+        raise UserError(f"put {'--dir' if given.dir else '--run'} before the `--`")
     for name, value in vars(given).items():
-        if name not in KEPT and value != getattr(defaults, name):
+        if name not in (*KEPT, "typed") and value != getattr(defaults, name):
             raise UserError(
                 f"--{name.replace('_', '-')} is not for the service, because the node remembers "
                 "it; give it to `p2pdiloco join` once, or a limit to `p2pdiloco limit`"
@@ -231,7 +225,7 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
 def _why_stopped(job: Job) -> str:
     if not os.path.exists(job.python):
         return f"cannot start, because {job.python} is gone; install it again"
-    if ended := load_record(job.directory).ended:
+    if ended := why_ended(job.directory):
         return f"has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}"
     return f"is not running; `p2pdiloco service install{job.role.flag}` starts it again"
 

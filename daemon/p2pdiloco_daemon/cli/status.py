@@ -1,17 +1,29 @@
-"""`p2pdiloco status`: prints the state of the node on this machine."""
+"""`p2pdiloco status`: prints the state of this machine's node and first peer."""
 
 import argparse
 import json
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 from rich.filesize import decimal
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.node_client import add_target_options, find_target, read_status
+from p2pdiloco_daemon.cli.local_runs import LocalRun, Need, Purpose, run_of
+from p2pdiloco_daemon.cli.node_client import (
+    Target,
+    add_target_options,
+    default_target,
+    find_target,
+    read_status,
+)
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.ownership import refuse_relay
 
 _MEMBERS_SHOWN = 10
 
@@ -20,8 +32,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "status",
         help="show what the node on this machine is doing",
-        description="Asks the node on this machine what it is doing and prints it. The same is on "
-        "its status page.",
+        description="Asks the run's node and first peer on this machine what they are doing, and "
+        "prints what their status pages show. If neither answers, it tells from their directories "
+        "how far the run is, and exits with 2 unless it is finished.",
     )
     add_target_options(parser)
     parser.add_argument("--json", action="store_true", help="print the whole status as JSON")
@@ -29,15 +42,52 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_target(arguments)
-    if target.port is None:
-        raise UserError(
-            f"{target} does not answer; start it with `p2pdiloco join`, or name the port of its "
-            "status page with --port"
-        )
-    status = read_status(target.port)
-    print(json.dumps(status) if arguments.json else "\n".join(summary(status)))
+    node, local = _chosen(arguments)
+    status = read_status(node.port) if node and node.port is not None else None
+    first_peer = local and _first_peer_status(local)
+    if not (main := status or first_peer):
+        assert local
+        # imported late: a running node needs none of pydantic and the storage
+        from p2pdiloco_daemon.cli.saved_status import show_saved
+
+        return show_saved(local, arguments.json)
+    if arguments.json:
+        print(json.dumps(main | {"first_peer": first_peer} if status and first_peer else main))
+    elif status and first_peer:
+        print(*summary(status), "", "The first peer:", *summary(first_peer), sep="\n")
+    else:
+        print(*summary(main), sep="\n")
+    if node and not status:
+        print(f"this is the first peer's status; {node} does not answer", file=sys.stderr)
     return 0
+
+
+def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | None]:
+    """Returns the node, if the run has one here, and the run unless --port names a page."""
+    directory: Path | None = arguments.dir
+    if directory is None:
+        if arguments.port is not None:
+            return find_target(arguments), None
+        return default_target(arguments.wanted_run, Need.ANY, Purpose.READ)
+    refuse_relay(directory)
+    local = run_of(directory)
+    if (directory / SPEC_FILE).exists() and not (directory / JOIN_FILE).exists():
+        return None, LocalRun(local.peers[:1])
+    first_peers = (peer for peer in local.peers[1:] if not peer.is_node)
+    node = find_target(arguments)
+    return node, LocalRun((local.peers[0], *(first_peers if node.port else ())))
+
+
+def _first_peer_status(local: LocalRun) -> JsonObject | None:
+    """Returns None unless the run's first peer runs here, and its page answers."""
+    if not ((peer := local.peer(Need.FIRST_PEER)) and peer.is_running):
+        return None
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):
+        url = json.loads((peer.directory / "first-peer" / "members.json").read_bytes())["page_url"]
+        status = read_status(int(str(url).rstrip("/").rpartition(":")[2]))
+        if status["run"]["id"] == peer.run_id and status["overview"]:  # the file may be stale
+            return status
+    return None
 
 
 def summary(status: JsonObject) -> list[str]:
@@ -129,7 +179,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     return [
         *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
-        ("held out", per_byte and unit == "token" and f"{per_byte:.3f} nats per byte"),
+        ("held out", f"{per_byte:.3f} nats per byte" if per_byte and unit == "token" else None),
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),

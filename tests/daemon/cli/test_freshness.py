@@ -1,54 +1,104 @@
-"""An export takes the fresher of a stopped node and its first peer, and says what may be newer."""
+"""An export takes the newest model of its run, and says so if that is not the final one."""
 
+import json
 from pathlib import Path
 
 import pytest
+from saved_runs import SavedRun
 
-from p2pdiloco_daemon.cli.directories import remember_first_peer
-from p2pdiloco_daemon.cli.freshness import fresher, why_not_final
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
+from p2pdiloco.protocol.orders import Amendment, Finish
+from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.cli.local_runs import run_of
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.export import checkpoint
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path
+from p2pdiloco_daemon.first_peer.members_file import MemberEntry
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
-from p2pdiloco_daemon.storage.store import Store
+
+pytestmark = pytest.mark.usefixtures("data")
 
 
-def with_merges(directory: Path, version: int) -> Path:
-    with Store(directory, 1) as store:
-        store.save_merge(0, version, b"payload", b"record")
-    (directory / SPEC_FILE).write_text("a run")
-    return directory
+def newest(directory: Path) -> Path:
+    return newest_peer(run_of(directory)).directory
 
 
-@pytest.fixture
-def node(tmp_path: Path) -> Path:
-    (with_merges(tmp_path / "node", 9) / JOIN_FILE).touch()
-    return tmp_path / "node"
+def doubt(directory: Path) -> str | None:
+    run = run_of(directory)
+    return why_not_final(run.peers[0], run)
 
 
-@pytest.fixture
-def first_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
-    remember_first_peer(directory := with_merges(tmp_path / "first", 12))
-    return directory.resolve()
+def test_the_peer_with_more_merges_wins_and_among_equals_the_first_peer() -> None:
+    run = SavedRun.named("a")
+    SavedRun.named("another").first_peer(9)
+    node, first_peer = run.node(3), run.first_peer(4)
+    assert newest(node) == first_peer and f"a newer one with --from {first_peer}" in doubt(node)
+    assert newest(run.node(4)) == first_peer
+    assert newest(run.node(5)) == node and f"--from {node}" in doubt(first_peer)
 
 
-def test_the_first_peer_wins_only_over_a_stopped_node_of_its_run(
-    node: Path, first_peer: Path
-) -> None:
-    assert fresher(node) == first_peer and "3 more merges" in why_not_final(node)
-    with lock_directory(node):
-        assert fresher(node) == node and why_not_final(node) is None
-    (first_peer / SPEC_FILE).write_text("another run")
-    assert fresher(node) == node and why_not_final(node) is None
+def test_the_end_and_a_rollback_outrank_more_merges() -> None:
+    ended, undone = SavedRun.named("a"), SavedRun.named("b")
+    node, first_peer = ended.node(12), ended.first_peer(10, is_confirmed=True)
+    assert newest(node) == first_peer and "export the final one with" in doubt(node)
+    assert doubt(first_peer) is None
+    node, first_peer = undone.node(10, "finished"), undone.first_peer(2, epoch=1)
+    assert newest(node) == first_peer and "a newer one" in doubt(node)
 
 
-def test_members_that_go_on_are_named(first_peer: Path) -> None:
-    assert why_not_final(first_peer) is None
-    members = (MemberEntry(peer="a", is_alive=True), MemberEntry(peer="b"))
-    write_members(first_peer, MembersFile(members=members))
-    assert "went on with 1 member when its first peer stopped" in why_not_final(first_peer)
+def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:
+    run = SavedRun.named("a")
+    node, first_peer = run.node(5), run.first_peer(4)
+    (node / "run.spec").write_text("damaged")
+    assert newest(first_peer) == first_peer and "(40 %" in doubt(first_peer)
+
+
+def test_an_unfinished_model_is_told_with_its_share_and_what_to_do() -> None:
+    first_peer = SavedRun.named("a").first_peer(4, members=(MemberEntry(peer="a", is_alive=True),))
+    assert "not the final model of the run (40 %, 400 of 1,000 tokens merged)" in doubt(first_peer)
+    assert "start the first peer again" in doubt(first_peer)
     with lock_directory(first_peer):
-        assert "goes on with 1 member" in why_not_final(first_peer)
-    write_members(first_peer, MembersFile(members=members, is_finished=True))
-    assert why_not_final(first_peer) is None
+        assert "the run goes on" in doubt(first_peer)
+    with lock_directory(first_peer := SavedRun.named("b").first_peer(4)):
+        assert "have one of them run `p2pdiloco join`" in doubt(first_peer)
+    assert "(30 %" in doubt(SavedRun.named("c").node(3, "left"))
+    assert "no end set" in doubt(SavedRun.named("d", end={}).node(3))
+
+
+def test_a_first_peer_that_has_finished_alone_may_have_missed_the_end() -> None:
+    run = SavedRun.named("a")
+    run.order(run.first_peer(4), Finish())
+    assert "no member has confirmed" in doubt(
+        run.first_peer(4, is_finished=True, is_confirmed=False)
+    )
+    assert doubt(run.first_peer(4, is_finished=True)) is None, "as 0.3.0 wrote it"
+
+
+def test_a_finished_model_is_not_final_once_the_end_is_moved() -> None:
+    run = SavedRun.named("a")
+    assert doubt(node := run.node(10, "finished")) is None
+    run.order(run.first_peer(10), Amendment(end_tokens=2000))
+    assert "(50 %" in doubt(node)
+
+
+def test_the_share_of_a_gossiping_node_is_that_of_its_tally() -> None:
+    node = SavedRun.named("a", "gossip").node(1)
+    (node / "node.json").write_text(json.dumps({"core": {"tally": [[1, 300], [2, 400]]}}))
+    assert "(70 %" in doubt(node)
+
+
+@pytest.mark.parametrize("best", [False, True])
+def test_export_names_its_run_and_warns(
+    best: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monday, tuesday = SavedRun.named("monday"), SavedRun.named("tuesday")
+    monday.first_peer(10, is_confirmed=True), monday.node(10, "finished")
+    best_path(first_peer := tuesday.first_peer(4)).touch()
+    scored = ScoredModel(versions=(3,), digests=(), tokens=300, loss=1.0) if best else None
+    exported = checkpoint.Exported((4,), scored, is_state_dict=True)
+    monkeypatch.setattr(checkpoint, "export_checkpoint", lambda *_, **__: exported)
+    assert main(["export", str(tmp_path / "out"), *["--best"] * best]) == 0
+    out, err = capsys.readouterr()
+    assert f"written from {first_peer}" in out and err.startswith(f"run {tuesday}, the one started")
+    assert "warning: this is not the final model of the run (40 %" in err
+    assert main(["export", str(tmp_path / "out"), "--run", "monday"]) == 0
+    assert capsys.readouterr().err == f"run {monday}\n"

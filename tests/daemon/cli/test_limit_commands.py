@@ -93,4 +93,4 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     assert parser.parse_args(["join", *handover_options(before)]) == before
     remembered = {"invite", "name", "upload", "memory", "threads", "hours", "traffic", "on_battery"}
     untried = {key for key, value in vars(before).items() if value == defaults[key]}
-    assert untried == {*remembered, "unless_ended", "handover_fd", "run"}
+    assert untried == {*remembered, "unless_ended", "handover_fd", "run", "wanted_run", "forget"}

@@ -113,10 +113,10 @@ def test_a_request_goes_to_the_node_joined_last(
 @pytest.mark.parametrize(
     ("words", "module", "first_use"),
     [
-        (["join"], node_process, "load_record"),
+        (["join"], node_process, "why_ended"),
         (["export", "model"], export, "_require_model"),
         (["doctor"], doctor, "read_target"),
-        (["service", "install"], service, "load_record"),
+        (["service", "install"], service, "why_ended"),
     ],
 )
 def test_the_commands_that_read_a_directory_mean_that_node_too(

@@ -1,0 +1,226 @@
+"""Finds the runs on this machine, and chooses the one that a command means.
+
+A command takes the only candidate, else the only one that is running, else the one started last.
+It reads without a node's imports, and verifies nothing: whoever opens the directory does that.
+"""
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import cached_property
+from hashlib import blake2b
+from pathlib import Path
+
+import msgpack
+
+from p2pdiloco.display import printable
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli.directories import known_directories, last_node
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
+
+ID_DIGITS = 8
+OTHERS_NAMED = 5
+"""More would bury the command's own output. A `--run` that matches nothing lists all."""
+
+_DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.UnpackException)
+
+
+class Need(Enum):
+    """The peer that a command needs on this machine."""
+
+    NODE = "node"
+    FIRST_PEER = "first peer"
+    ANY = "node or first peer"
+
+
+class Purpose(Enum):
+    """Decides what happens if several candidates are running, and no terminal can be asked."""
+
+    CHANGE = auto()
+    """It is refused."""
+    READ = auto()
+    """It takes the one started last, a node first, as programs of earlier releases expect."""
+    START = auto()
+    """It never asks: a peer that runs cannot be started, so this takes the one joined last."""
+
+
+class NoRunError(UserError):
+    """This machine has no candidate at all."""
+
+
+@dataclass(frozen=True)
+class LocalPeer:
+    """A node or a first peer. Id and name are empty while its directory does not tell them."""
+
+    directory: Path
+    is_node: bool
+    run_id: str
+    name: str
+    started_at: float
+
+    @classmethod
+    def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
+        run_id = name = ""
+        with suppress(*_DAMAGE):
+            signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
+            digest = blake2b(signed["spec"] + bytes.fromhex(signed["owner"]), digest_size=16)
+            run_id, name = digest.hexdigest(), str(json.loads(signed["spec"])["name"])
+        with suppress(*_DAMAGE):
+            run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
+        return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)
+
+    @cached_property
+    def is_running(self) -> bool:
+        """Probed only on demand, because a probe could turn away a peer that is starting."""
+        return is_in_use(self.directory)
+
+
+@dataclass(frozen=True)
+class LocalRun:
+    peers: tuple[LocalPeer, ...]
+    """The one started last comes first."""
+    note: str = ""
+    """Why this run was taken, and which others there are."""
+
+    def __str__(self) -> str:
+        return printable(f"{self.name} ({self.id[:ID_DIGITS] or self.peers[0].directory})").strip()
+
+    @property
+    def id(self) -> str:
+        return self.peers[0].run_id
+
+    @property
+    def name(self) -> str:
+        return max(peer.name for peer in self.peers)
+
+    def peer(self, need: Need) -> LocalPeer | None:
+        """Returns a running one, else the one started last."""
+        found = [p for p in self.peers if need is Need.ANY or p.is_node == (need is Need.NODE)]
+        if len(found) > 1:
+            found.sort(key=lambda peer: not peer.is_running)
+        return found[0] if found else None
+
+    def is_running(self, need: Need) -> bool:
+        return bool((peer := self.peer(need)) and peer.is_running)
+
+    def announce(self) -> None:
+        """Says on stderr that this run was taken."""
+        if self.id or self.note:
+            print(f"run {self}{self.note}", file=sys.stderr, flush=True)
+
+
+def add_run_choice(
+    parser: argparse._ActionsContainer,
+    default: str = "the only one that is running, else the one started last",
+) -> None:
+    words = f"the run's name, or the beginning of its id (default: {default})"
+    parser.add_argument("--run", dest="wanted_run", metavar="NAME", help=words)
+
+
+def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CHANGE) -> Path:
+    """Returns the directory of the peer that a command means, and says which run that is."""
+    run = choose_run(wanted, need, purpose)
+    run.announce()
+    peer = run.peer(need)
+    assert peer
+    if purpose is Purpose.START:
+        peer = next(each for each in run.peers if each.is_node)
+    return peer.directory
+
+
+def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
+    """Raises NoRunError without a candidate, and UserError if the choice is wrong or unclear."""
+    runs = _candidates(wanted, need)
+    if len(runs) == 1:
+        return runs[0]
+    running = [] if purpose is Purpose.START else [run for run in runs if run.is_running(need)]
+    if len(running) == 1:
+        chosen, why = running[0], ", the only one that is running"
+    elif not running:
+        chosen, why = runs[0], ", the one started last"
+    elif _can_ask(purpose):
+        return _ask(running, need)
+    elif purpose is Purpose.READ:
+        chosen = next((run for run in running if run.is_running(Need.NODE)), running[0])
+        why = ", one of several that are running"
+    else:
+        raise UserError(f"several runs are running; choose with --run:{_listing(running, need)}")
+    others = [str(run) for run in runs if run is not chosen]
+    more = f" and {len(others) - OTHERS_NAMED} more" if len(others) > OTHERS_NAMED else ""
+    note = f"{why}; --run chooses another: {', '.join(others[:OTHERS_NAMED])}{more}"
+    return replace(chosen, note=note)
+
+
+def run_of(directory: Path) -> LocalRun:
+    """Returns the run of a directory that was named. Its own peer comes first."""
+    own = LocalPeer.read(directory)
+    with suppress(UserError):  # this user has no data directory
+        same = [peer for peer in local_peers() if own.run_id and peer.run_id == own.run_id]
+        return LocalRun((own, *(peer for peer in same if peer.directory != directory.resolve())))
+    return LocalRun((own,))
+
+
+def local_peers() -> list[LocalPeer]:
+    """Returns this user's nodes and first peers, the one started last first."""
+    peers = (LocalPeer.read(path, started_at) for path, started_at in known_directories().items())
+    return sorted(peers, key=lambda peer: peer.started_at, reverse=True)
+
+
+def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
+    """Returns them in the order in which their needed peers were started, the last first."""
+    peers = local_peers()
+    needed = [peer for peer in peers if LocalRun((peer,)).peer(need)]
+    runs = [
+        LocalRun(tuple(peer for peer in peers if (peer.run_id or peer.directory) == key))
+        for key in dict.fromkeys(peer.run_id or peer.directory for peer in needed)
+    ]
+    if wanted is None:
+        if not runs:
+            raise NoRunError(_why_none(need))
+        return runs
+    by_id = [run for run in runs if wanted and run.id.startswith(wanted.lower())]
+    if matching := [run for run in runs if wanted and run.name == wanted] or by_id:
+        return matching
+    there = f"; these have one:{_listing(runs, need)}" if runs else ""
+    raise UserError(f"no run {wanted!r} has a {need.value} on this machine{there}")
+
+
+def _why_none(need: Need) -> str:
+    if need is Need.FIRST_PEER:
+        return (
+            "no run was started on this machine; start one with `p2pdiloco bootstrap FILE`, "
+            "or name the directory of its first peer with --dir"
+        )
+    try:
+        return f"there is no node in {last_node()}; join again with an invite"
+    except UserError as error:
+        return str(error)
+
+
+def _can_ask(purpose: Purpose) -> bool:
+    """A command that reads is not held up if its output goes to a program."""
+    is_piped = purpose is Purpose.READ and not sys.stdout.isatty()
+    return sys.stdin.isatty() and sys.stderr.isatty() and not is_piped
+
+
+def _ask(runs: Sequence[LocalRun], need: Need) -> LocalRun:
+    question = f"several runs are running:{_listing(runs, need, True)}\nwhich one? "
+    print(question, end="", file=sys.stderr, flush=True)
+    answer = sys.stdin.readline().strip()
+    by_number = [run for number, run in enumerate(runs, 1) if answer == str(number)]
+    named = [run for run in runs if answer and answer in (run.name, run.id[:ID_DIGITS])]
+    if len(chosen := by_number or named) != 1:
+        raise UserError(f"expected a number from 1 to {len(runs)}, got {answer!r}")
+    return chosen[0]
+
+
+def _listing(runs: Sequence[LocalRun], need: Need, is_numbered: bool = False) -> str:
+    return "".join(
+        f"\n  {f'{number}. ' if is_numbered else ''}{run} in {printable(str(peer.directory))}"
+        for number, run in enumerate(runs, 1)
+        if (peer := run.peer(need))
+    )

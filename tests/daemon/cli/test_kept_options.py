@@ -1,0 +1,118 @@
+"""A node starts as it did the last time, unless it is told otherwise."""
+
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from saved_runs import SavedRun
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli import join, kept_options, node_process
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.node.standby import Next
+from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
+
+Join = Callable[[str], set[str]]
+
+
+@pytest.fixture
+def node(data: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The directory of a node that ends where it would load torch."""
+    monkeypatch.setattr(node_process, "open_gate", lambda *_: None)
+    monkeypatch.setattr(node_process, "configure_logging", lambda: None)
+    monkeypatch.setattr(node_process, "_standby", lambda *_: SimpleNamespace(wait=lambda: Next.RUN))
+    monkeypatch.setattr(node_process, "_run_node", lambda *_: None)
+    remember_options(directory := SavedRun.named("a").node(), ["--port=0"])
+    return directory
+
+
+@pytest.fixture
+def start(node: Path) -> Join:
+    def start(line: str) -> set[str]:
+        assert main(["join", *line.split()]) == 0
+        return set(remembered_options(node) or ()) - {"--port=0"}
+
+    return start
+
+
+def test_a_plain_join_takes_the_last_options_and_says_so(
+    start: Join, node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = start("--device cpu --stay --via a --via b --listen 127.0.0.1:0")
+    assert start("") == start(f"--dir {node}") == start("--supervisor-fd 0") == options
+    assert "as at the last start: --port=0 --listen=127.0.0.1:0" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "left"),
+    [
+        ("--device cpu --stay", "--dev cuda", "--device=cuda --stay"),
+        ("--device cpu --precision bf16", "--device auto --precision auto", ""),
+        ("--listen 127.0.0.1:0 --via a", "--listen 0.0.0.0:0 --via b", "--via=b"),
+        ("--devices 2 --shard", "--device cpu", "--device=cpu"),
+        ("--devices 2 --shard", "--devices 4", "--devices=4 --shard"),
+        ("--devices 2", "--shard", "--devices=2 --shard"),
+        ("--device cpu --attach", "--devices 2", "--devices=2"),
+        ("--stay --credit --micro-batch 2", "--forget stay --forget micro-batch", "--credit"),
+        ("--rollouts --pacing-target 1", "--forget rollouts", ""),
+        ("--stay --credit", "--forget all --port 0 --compile", "--compile"),
+    ],
+)
+def test_options_are_replaced_and_taken_back(start: Join, before: str, now: str, left: str) -> None:
+    start(before)
+    assert start(now) == set(left.split())
+
+
+def test_the_service_and_a_script_get_only_the_options_that_they_give(
+    start: Join, node: Path
+) -> None:
+    start("--stay --devices 2")
+    assert start(f"--dir {node} --port 0 --supervisor-fd 0 --credit") == {"--credit"}
+
+
+def test_an_option_that_was_refused_is_not_kept(
+    start: Join, node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise UserError("leave out --rollouts")
+
+    start("--stay")
+    monkeypatch.setattr(node_process, "_run_node", refuse)
+    assert main(["join", "--rollouts"]) == 2
+    assert remembered_options(node) == ("--port=0", "--stay")
+
+
+@pytest.mark.parametrize("word", ["--of-a-later-release", "--port=many"])
+def test_saved_options_that_are_not_understood_have_a_way_out(
+    word: str, start: Join, node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    remember_options(node, [word])
+    assert main(["join"]) == 2 and "--forget all" in capsys.readouterr().err
+    assert start("--forget all --port 0") == set()
+
+
+def test_a_taken_port_fails_only_if_it_was_asked_for(
+    start: Join, node: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        for module in (join, kept_options, node_process):
+            monkeypatch.setattr(module, "STATUS_PORT", port)
+        start("--forget port")
+        assert page_port(node) not in (None, port) and f"port {port} is taken" in caplog.text
+        start(f"--unless-ended --port {port}")
+        assert main(["join", "--port", str(port)]) == 2
+
+
+def test_a_finished_node_is_started_at_login_while_it_owes_the_model(
+    node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    remember_options(finished := SavedRun.named("b").node(10, "finished"), ["--port=0"])
+    assert main(["join", "--unless-ended", "--run", "b"]) == 0
+    assert "so it is not started" in capsys.readouterr().out
+    (finished / UNDELIVERED_FILE).touch()
+    assert main(["join", "--unless-ended", "--run", "b"]) == 0
+    assert "so it is not started" not in capsys.readouterr().out
