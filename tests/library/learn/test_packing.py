@@ -31,12 +31,13 @@ KEPT_APART: dict[str, dict[str, Any]] = {
     "mistral": {"sliding_window": 6},
     "gemma2": {"sliding_window": 6, "head_dim": 8},  # eager attention
     "mixtral": EXPERTS,
+    "xglm": {"pad_token_id": 0, "ffn_dim": 8, "dropout": 0.0, "attention_dropout": 0.0},
 }
 MIXED: dict[str, dict[str, Any]] = {
     "mamba": {"state_size": 4},
     "lfm2": {"full_attn_idxs": [1], "block_multiple_of": 8},  # a convolution
     "bloom": {},  # ALiBi
-    "xglm": {"pad_token_id": 0, "ffn_dim": 8, "dropout": 0.0, "attention_dropout": 0.0},
+    "openai-gpt": NO_DROPOUT,  # a causal mask of its own
 }
 
 
