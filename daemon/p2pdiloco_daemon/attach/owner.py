@@ -16,10 +16,10 @@ from torch import distributed as dist
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_file import ModuleLayout, describe, write_module_file
 from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
-from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
-from p2pdiloco_daemon.cli.directories import bootstrap_directory, remember_first_peer
+from p2pdiloco_daemon.cli.bootstrap import find_run
+from p2pdiloco_daemon.cli.directories import remember_first_peer
 from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
@@ -74,7 +74,8 @@ class FirstPeer:
         parser = argparse.ArgumentParser(add_help=False)
         parser.add_argument("--dir", type=Path)
         chosen: Path | None = parser.parse_known_args(options)[0].dir
-        self._directory = chosen or bootstrap_directory(read_spec_file(path).name)
+        find_run(found := argparse.Namespace(file=path, dir=chosen))
+        self._directory: Path = found.dir
         self._key = owner_key_path(path)
         self._since = time.time()
         self._arguments = ["bootstrap", str(path), "--outlast", *options]

@@ -29,6 +29,7 @@ node_process     The process of `p2pdiloco join`, from its checks to its exit.
 numbers          argparse types for numeric options.
 owner            Finds the owner's run and key, and delivers a signed order.
 pause            `p2pdiloco pause [2h | until 18:00]`: gives the machine back for a while.
+peer_place       Chooses a first peer's directory and port, so that no two runs share one.
 ports            Parses addresses and ports, and checks that the ports are free.
 relay            `p2pdiloco relay [INVITE]`: a relay and meeting point for one run.
 resume           `p2pdiloco resume`: ends the pause that the node shows.
@@ -40,4 +41,6 @@ service          `p2pdiloco service install | remove | status`: a node that star
 simulate         `p2pdiloco simulate`: goodput and uptime of a run under failures.
 start            `p2pdiloco start`: starts a run without the members that it waits for.
 status           `p2pdiloco status`: prints the state of this machine's node and first peer.
+train            `p2pdiloco train`: the owner's whole job, from the spec to the exported model.
+train_spec       Finds the spec file that `train` means, and writes it the first time.
 """

@@ -4,14 +4,15 @@ import argparse
 import asyncio
 import logging
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import WAIT_FOR_MAX, RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import read_spec_file
@@ -19,11 +20,13 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.directories import (
-    bootstrap_directory,
     directory_path,
     remember_first_peer,
 )
+from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.new import owner_key_path
+from p2pdiloco_daemon.cli.numbers import count_of
+from p2pdiloco_daemon.cli.peer_place import first_peer_directory, free_port
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
     announced_addresses,
@@ -38,10 +41,19 @@ from p2pdiloco_daemon.preflight.signing import (
     served_files,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.join_options import bootstrap_words, remember_options
+from p2pdiloco_daemon.storage.join_options import (
+    KEPT_BY_FIRST_PEER,
+    bootstrap_words,
+    remember_options,
+)
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.signals import add_supervisor_option
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.first_peer.app import Companion
+    from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
 PORT = 8600
 """TCP port of the first peer: one fixed number to open or forward."""
@@ -62,23 +74,46 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "has a relay, or a member that can be dialed.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
+    add_peer_options(parser)
+    parser.add_argument(
+        "--no-follow",
+        action="store_true",
+        help="for a small machine or link: keep no merged model, and have no status page",
+    )
+    add_supervisor_option(parser)
+    parser.add_argument("--outlast", action="store_true", help=argparse.SUPPRESS)
+    parser.set_defaults(run=run, typed=frozenset())
+
+
+def add_peer_options(parser: argparse._ActionsContainer) -> None:
+    """Adds the options that `train` has too."""
+    parser.add_argument(
+        "--wait-for",
+        type=count_of("members", WAIT_FOR_MAX),
+        metavar="N",
+        help="hold the first step until N machines are ready, yours included if it trains; "
+        "`p2pdiloco start` starts without the missing ones (default: each starts when it is ready)",
+    )
     parser.add_argument(
         "--listen",
+        action=Typed,
         default="0.0.0.0",
         metavar="HOST",
         help="IP address to be reached at (default: all of this machine's, IPv4 and IPv6)",
     )
     parser.add_argument(
         "--port",
+        action=Typed,
         type=port_number,
         default=PORT,
-        help="port for the other nodes; open it to the outside (default: %(default)s)",
+        help="port for the other nodes; open it to the outside (default: %(default)s, or the "
+        "next that is free)",
     )
     parser.add_argument(
         "--dir",
         type=directory_path,
         help="directory of the peer: its key, first weights and data (default: one per run "
-        "name under the person's data directory)",
+        "under the person's data directory)",
     )
     add_announce_option(parser)
     parser.add_argument(
@@ -100,27 +135,35 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="do not measure the held-out loss, and so keep no best model",
     )
-    parser.add_argument(
-        "--no-follow",
-        action="store_true",
-        help="for a small machine or link: keep no merged model, and have no status page",
-    )
-    add_supervisor_option(parser)
-    parser.add_argument("--outlast", action="store_true", help=argparse.SUPPRESS)
-    parser.set_defaults(run=run)
+    add_forget_option(parser, KEPT_BY_FIRST_PEER)
 
 
 def run(arguments: argparse.Namespace) -> int:
+    with opened_run(arguments, *find_run(arguments)) as options:
+        serve(options)
+    return 0
+
+
+def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
+    """Returns the file's draft and its owner, and sets `arguments.dir`. Nothing is written."""
     draft = read_spec_file(arguments.file)
     owner = _read_owner(owner_key_path(arguments.file))
-    require_free(arguments.listen, arguments.port, "--port")
-    if arguments.status_port:
-        require_free("127.0.0.1", arguments.status_port, "--status-port")
-    announced_addresses(arguments.announce)
-    _tickets(arguments.relay)
-    directory: Path = arguments.dir or bootstrap_directory(draft.name)
+    arguments.dir = arguments.dir or first_peer_directory(draft.name, owner.public_key)
+    return draft, owner
+
+
+@contextmanager
+def opened_run(
+    arguments: argparse.Namespace, draft: RunSpec, owner: Identity
+) -> Iterator["FirstPeerOptions"]:
+    """Locks the directory, and checks and signs the run unless it has started. `arguments` get the
+    options of the last start."""
+    directory: Path = arguments.dir
+    if not is_in_use(directory):  # else the lock tells more than a port that is taken
+        _settle_options(arguments)
     with lock_after_commands(directory):
         started = read_signed_spec(directory)
+        draft = _waiting_for(arguments.wait_for, draft, started.spec if started else None)
         draft = resolve_draft(draft, started.spec if started else None)
         if started:
             doing = f"going on with the run in {directory}; its model and data are not read again"
@@ -134,8 +177,36 @@ def run(arguments: argparse.Namespace) -> int:
         with logging_store_errors():
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         remember_options(directory, bootstrap_words(arguments))
-        _serve(arguments, owner, signed, directory)
-    return 0
+        yield _options(arguments, owner, signed, directory)
+
+
+def _settle_options(arguments: argparse.Namespace) -> None:
+    """Adds the options of the last start, and tells mistakes before the long check."""
+    add_parser(commands := argparse.ArgumentParser().add_subparsers())
+    recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_FIRST_PEER)
+    if "port" in arguments.typed or arguments.announce:
+        require_free(arguments.listen, arguments.port, "--port")
+    else:
+        arguments.port = free_port(arguments.listen, arguments.port, arguments.dir)
+    if arguments.status_port:
+        require_free("127.0.0.1", arguments.status_port, "--status-port")
+    announced_addresses(arguments.announce)
+    _tickets(arguments.relay)
+
+
+def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
+    """Sets sync.wait_for. It is signed, so a run that has started keeps its own."""
+    if started:
+        if count not in (None, signed := started.sync.wait_for):
+            print(
+                f"warning: --wait-for {count} is ignored, because the run was signed to wait for "
+                f"{f'{signed}; `p2pdiloco start` ends that' if signed else 'nobody'}",
+                file=sys.stderr,
+            )
+        count = signed
+    if count in (None, draft.sync.wait_for):
+        return draft
+    return draft.model_copy(update={"sync": draft.sync.model_copy(update={"wait_for": count})})
 
 
 def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
@@ -156,15 +227,14 @@ def _show_code(spec: RunSpec, base: Path) -> None:
     print(*lines, sep="\n", file=sys.stderr, flush=True)
 
 
-def _serve(
+def _options(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
-) -> None:
+) -> "FirstPeerOptions":
     files = served_files(signed.spec, directory)
     # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
-    from p2pdiloco_daemon.first_peer.app import run_first_peer
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
-    options = FirstPeerOptions(
+    return FirstPeerOptions(
         directory=directory,
         signed=signed,
         owner=owner,
@@ -179,12 +249,18 @@ def _serve(
         supervisor_fd=arguments.supervisor_fd,
         outlasts=arguments.outlast and arguments.supervisor_fd is not None,
     )
+
+
+def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> None:
+    """Runs the first peer until it is stopped, or its companion returns."""
+    from p2pdiloco_daemon.first_peer.app import run_first_peer
+
     configure_logging()
-    if arguments.supervisor_fd is None:  # a demo must not displace the owner's run
-        remember_first_peer(directory)
+    if options.supervisor_fd is None:  # a demo must not displace the owner's run
+        remember_first_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)
-    asyncio.run(run_first_peer(options))
+    asyncio.run(run_first_peer(options, companion))
 
 
 def _read_owner(path: Path) -> Identity:

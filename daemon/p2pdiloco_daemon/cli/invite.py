@@ -34,7 +34,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--name",
-        type=_name,
+        type=invite_name,
         default="",
         help="who it is for; only you see it, in `members` and on the first peer's page",
     )
@@ -97,7 +97,7 @@ def lifetime_s(text: str) -> float:
     )
 
 
-def _name(text: str) -> str:
+def invite_name(text: str) -> str:
     name = " ".join(text.split())
     if name.casefold() == DEFAULT_INVITE:
         raise argparse.ArgumentTypeError(f"{name!r} is the invite that `bootstrap` prints")

@@ -1,12 +1,13 @@
-"""Gives `join` the options of the node's last start."""
+"""Gives `join` and `bootstrap` the options of the peer's last start."""
 
 import argparse
 import shlex
 import sys
+from collections.abc import Sequence
+from pathlib import Path
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.ports import STATUS_PORT
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE
 
@@ -35,44 +36,52 @@ class Typed(argparse.Action):
         namespace.typed = frozenset({self.dest, *getattr(namespace, "typed", ())})
 
 
-def add_forget_option(parser: argparse.ArgumentParser) -> None:
+def add_forget_option(parser: argparse._ActionsContainer, kept: Sequence[str] = KEPT) -> None:
     parser.add_argument(
         "--forget",
         action="append",
         default=[],
-        choices=("all", *(name.replace("_", "-") for name in KEPT)),
+        choices=("all", *(name.replace("_", "-") for name in kept)),
         metavar="OPTION",
-        help="take back an option of the last start, named without dashes (--forget stay), or all "
-        "of them (--forget all); may be repeated",
+        help="take back an option of the last start, named without dashes (--forget announce), or "
+        "all of them (--forget all); may be repeated",
     )
 
 
-def recall_options(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
-    """Sets the options that are neither given nor taken back, and says which. `parser` is that of
-    `join`. Raises UserError if the saved ones are damaged."""
-    if "all" in arguments.forget or not (arguments.dir / JOIN_FILE).exists():
+def recall_options(
+    parser: argparse.ArgumentParser, arguments: argparse.Namespace, kept: Sequence[str] = KEPT
+) -> None:
+    """Sets the `kept` options that are neither given nor taken back, and says which. `parser` is
+    that of `join` or `bootstrap`. Raises UserError if the saved ones are damaged."""
+    is_node = (arguments.dir / JOIN_FILE).exists()
+    if "all" in arguments.forget or is_node != (kept == KEPT):
         return
-    saved, defaults = _saved(parser, arguments), parser.parse_args([])
-    given = {n for n in KEPT if n in arguments.typed or vars(arguments)[n] != vars(defaults)[n]}
+    if (saved := _saved(parser, arguments.dir)) is None:
+        return
+    defaults = argparse.Namespace(**{name: parser.get_default(name) for name in kept})
+    given = {n for n in kept if n in arguments.typed or vars(arguments)[n] != vars(defaults)[n]}
     dropped = {name.replace("-", "_") for name in arguments.forget}
     dropped.update(other for name in given for other in _DISPLACED.get(name, ()))
     dropped.update([_DEPENDENT[name] for name in dropped - given if name in _DEPENDENT])
-    taken = [name for name in KEPT if name not in given | dropped]
+    taken = [name for name in kept if name not in given | dropped]
     vars(arguments).update({name: getattr(saved, name) for name in taken})
-    if words := [word for word in option_words(saved, taken) if word != f"--port={STATUS_PORT}"]:
+    usual = option_words(defaults, taken)
+    if words := [word for word in option_words(saved, taken) if word not in usual]:
         line = f"as at the last start: {shlex.join(words)} (--forget OPTION takes one back)"
         print(printable(line), file=sys.stderr, flush=True)
 
 
-def _saved(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> argparse.Namespace:
+def _saved(parser: argparse.ArgumentParser, directory: Path) -> argparse.Namespace | None:
+    if not (words := remembered_options(directory)):
+        return None
     parser.exit_on_error = False
     try:
-        saved, unknown = parser.parse_known_args(remembered_options(arguments.dir) or ())
+        saved, unknown = parser.parse_known_args(words)
     except argparse.ArgumentError as error:
         unknown = [str(error)]
     if unknown:
         raise UserError(
-            f"{arguments.dir / OPTIONS_FILE} has what this release does not know ({unknown[0]}); "
+            f"{directory / OPTIONS_FILE} has what this release does not know ({unknown[0]}); "
             "start without those options: --forget all"
         )
     return saved

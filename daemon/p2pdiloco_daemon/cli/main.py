@@ -22,6 +22,7 @@ from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
 COMMANDS = {
     "demo": "watch several nodes on this machine train one model together",
+    "train": "fine-tune a model with friends, in one command",
     "new": "write a run's description and its owner's key",
     "check": "try a run's description before it is signed",
     "bootstrap": "start a run: its first peer, and the invite to it",

@@ -6,7 +6,7 @@ Teardown is the reverse of the reading order.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
@@ -37,14 +37,19 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
+Companion = Callable[[FirstPeer, Observer | None], Coroutine[None, None, None]]
+"""Work that runs beside a first peer once it serves. The peer stops when that returns."""
 
-async def run_first_peer(options: FirstPeerOptions) -> None:
+
+async def run_first_peer(options: FirstPeerOptions, companion: Companion | None = None) -> None:
     """Runs until one of `stop_signals`. Raises NetworkError if p2pd does not stay."""
     with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
-        await run_until(stop, _serve(options, stop))
+        await run_until(stop, _serve(options, stop, companion))
 
 
-async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
+async def _serve(
+    options: FirstPeerOptions, stop: asyncio.Event, companion: Companion | None
+) -> None:
     """Runs until it is cancelled, or the network has ended for good."""
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
@@ -63,7 +68,8 @@ async def _serve(options: FirstPeerOptions, stop: asyncio.Event) -> None:
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
-        await run_until(ended, _attend(peer, watcher, duties, entrance))
+        beside = companion and partial(companion, peer, observer)
+        await run_until(ended, _attend(peer, watcher, duties, entrance, beside, stop))
 
 
 @asynccontextmanager
@@ -80,16 +86,24 @@ async def _lingering(
 
 
 async def _attend(
-    peer: FirstPeer, watcher: OrderWatcher, duties: list[str], entrance: Entrance
+    peer: FirstPeer,
+    watcher: OrderWatcher,
+    duties: list[str],
+    entrance: Entrance,
+    beside: Callable[[], Coroutine[None, None, None]] | None,
+    stop: asyncio.Event,
 ) -> None:
     audience = await entrance.first_audience()
     await watcher.write()
-    invite = await entrance.invite(audience)
-    send_event("invite", invite)
-    peer.options.say(messages.welcome(peer.options, invite, audience, duties))
+    invites = await entrance.invites(audience)
+    send_event("invite", next(iter(invites.values())))
+    peer.options.say(messages.welcome(peer.options, invites, audience, duties))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(entrance.tell_of_changes(audience), name="new invites")
-        await watcher.run()
+        tasks.create_task(watcher.run(), name="orders and members")
+        if beside:
+            await beside()
+            stop.set()
 
 
 def _warn_of_dependents(peer: FirstPeer) -> None:

@@ -8,7 +8,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OwnerFiles
 from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.shell.finish import export_command
 
@@ -37,6 +37,8 @@ class FirstPeerOptions:
     """Whether it stays after its supervisor for as long as the run has members."""
     exports: bool = False
     """Whether its command exports the final model and exits, as `train` does."""
+    invitees: tuple[str, ...] = (DEFAULT_INVITE,)
+    """The names of the invites that it prints."""
 
     @property
     def owner_files(self) -> OwnerFiles:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.context import FirstPeer
-from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, INVITE_DAYS, RELAY_INVITE
+from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, RELAY_INVITE
 from p2pdiloco_daemon.peers.audience import Audience, present_audience, wait_for_audience
 from p2pdiloco_daemon.relay.claims import claim
 
@@ -45,8 +45,10 @@ class Entrance:
         assert self._audience
         return self._audience
 
-    async def invite(self, audience: Audience) -> str:
-        return await self._invite(DEFAULT_INVITE, audience.addresses)
+    async def invites(self, audience: Audience) -> dict[str, str]:
+        """Returns the invites to print, by name."""
+        names = self._peer.options.invitees
+        return {name: await self._invite(name, audience.addresses) for name in names}
 
     async def tell_of_changes(self, told: Audience) -> None:
         """Prints a new invite whenever the last one is outdated."""
@@ -57,7 +59,7 @@ class Entrance:
             is_outdated = self._audience.outdates(told)
             if is_outdated and was_outdated:
                 told, is_outdated = self._audience, False
-                words = messages.new_invite(self._peer.options, await self.invite(told), told)
+                words = messages.new_invite(self._peer.options, await self.invites(told), told)
                 with suppress(OSError):  # the terminal is gone, but `invite` has the addresses too
                     self._peer.options.say(words)
             was_outdated = is_outdated

@@ -1,13 +1,12 @@
 """The first peer's messages to its owner, at the start and on changes."""
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
-from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
-from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS
+from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, INVITE_DAYS
 from p2pdiloco_daemon.peers.audience import Audience
 from p2pdiloco_daemon.preflight.report import sharing_of
 
@@ -25,11 +24,16 @@ for people elsewhere, do one of these (docs/how-to/connecting.md):
   - forward this peer's TCP port on your router, and add --announce OUTER_ADDRESS:PORT
   - run `p2pdiloco relay` on any machine that can be dialed, and add --relay TICKET"""
 
+_TO_STOP = (
+    "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other"
+)
+_TO_GO_ON = "Ctrl-C stops this machine's part; type the same command again to go on"
+
 
 def welcome(
-    options: FirstPeerOptions, invite: str, audience: Audience, duties: Sequence[str]
+    options: FirstPeerOptions, invites: Mapping[str, str], audience: Audience, duties: Sequence[str]
 ) -> str:
-    """Returns the start message. The invite has a line of its own, for copying."""
+    """Returns the start message."""
     spec = options.signed.spec
     commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
     lines = [
@@ -37,20 +41,28 @@ def welcome(
         f"reached at {', '.join(audience.addresses)}",
         f"data: {sharing_of(spec)}",
         *duties,
-        f"invite, good for {INVITE_DAYS} days; whoever has it can join:",
-        f"\n{invite}\n",
+        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can join:"),
         *_who_can_use(options, audience),
-        *([SHARED_INVITE] if spec.security.by_invite else []),
-        f"next: {_how_to_join(spec)}",
+        *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
+        f"next: {_how_to_join(options)}",
         *([commands] if spec.security.members_only else []),
-        "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other",
+        _TO_GO_ON if options.exports else _TO_STOP,
     ]
     return "\n".join(lines)
 
 
-def new_invite(options: FirstPeerOptions, invite: str, audience: Audience) -> str:
-    lines = ["this peer's addresses have changed; newcomers need this invite:", f"\n{invite}\n"]
-    return "\n".join([*lines, *_who_can_use(options, audience)])
+def new_invite(options: FirstPeerOptions, invites: Mapping[str, str], audience: Audience) -> str:
+    listed = _listed(
+        invites, ":", before="this peer's addresses have changed; newcomers need this "
+    )
+    return "\n".join([*listed, *_who_can_use(options, audience)])
+
+
+def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
+    """Gives each invite a line of its own, for copying."""
+    for name, invite in invites.items():
+        whose = "" if name == DEFAULT_INVITE else f" for {name}"
+        yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")
 
 
 def leaving_dependents(count: int) -> str:
@@ -91,8 +103,11 @@ def not_following(reason: str) -> list[str]:
     ]
 
 
-def _how_to_join(spec: RunSpec) -> str:
+def _how_to_join(options: FirstPeerOptions) -> str:
+    spec = options.signed.spec
     if spec.model.module:
         return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
-    own = " --data FOLDER" if spec.data.source == "own" else ""
-    return f"p2pdiloco join INVITE{own}, here in another terminal and on other machines"
+    command = f"p2pdiloco join INVITE{' --data FOLDER' if spec.data.source == 'own' else ''}"
+    if options.exports:
+        return f"send each friend one invite, for `{command}`; `p2pdiloco invite` makes more"
+    return f"{command}, here in another terminal and on other machines"

@@ -5,8 +5,10 @@ All calls block.
 """
 
 import fcntl
+import hashlib
 import logging
 import os
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -29,6 +31,8 @@ DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints."""
 RELAY_INVITE = "relay"
 """The name of the one that it hands to the relays of `--relay`."""
+OWNER_INVITE = "owner"
+"""The name of the one with which `train` joins on the owner's machine."""
 INVITE_DAYS = 30
 """The lifetime of an invite; `bootstrap` prints a new one at each start."""
 ID_CHARS = 8
@@ -119,7 +123,7 @@ class OwnerFiles:
         """Its key stays the same until it is revoked, so that one order closes all its copies."""
         if not self.signed.spec.security.members_only:
             return make_invite(owner, self.signed.run_id, addresses, expires_at)
-        path = self._path("invite.key" if name == DEFAULT_INVITE else f"{name}-invite.key")
+        path = self._key_path(name)
         with self.locked():
             key = Identity.load_or_create(path)
             if is_closed(self.orders(), key.public_key):
@@ -137,6 +141,20 @@ class OwnerFiles:
         assert key_path, "the first peer has started"
         owner = Identity.load_or_create(Path(key_path))
         return self.default_invite(owner, like.bootstraps, like.expires_at, name)
+
+    def invitees(self) -> tuple[str, ...]:
+        """Returns the names of the people whom `default_invite` has invited, unless revoked."""
+        orders, ours = self.orders(), (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
+        names = (each.name for each in self.read().invites if not is_closed(orders, each.key))
+        people = (name for name in names if name not in ours and self._key_path(name).exists())
+        return tuple(dict.fromkeys(people))
+
+    def _key_path(self, name: str) -> Path:
+        if name == DEFAULT_INVITE:
+            return self._path("invite.key")
+        is_plain = re.fullmatch("[a-z0-9-]{1,64}", name)
+        stem = name if is_plain else hashlib.sha256(name.encode()).hexdigest()[:16]
+        return self._path(f"{stem}-invite.key")
 
     def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
         entry = InviteEntry(key=key.public_key, name=name, expires_at=expires_at)

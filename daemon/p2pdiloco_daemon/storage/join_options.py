@@ -20,8 +20,10 @@ KEPT = (
 )
 """The options that are saved, by their names in the parsed arguments of `join`."""
 
-_OF_ONE_START = {"run", "file", "dir", "supervisor_fd", "events", "outlast"}
-"""All other options of `bootstrap` are saved."""
+KEPT_BY_FIRST_PEER = (
+    *("listen", "port", "announce", "relay", "status_port", "no_evaluate", "no_follow"),
+)
+"""The same for `bootstrap`."""
 
 _DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
 
@@ -49,8 +51,7 @@ def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> 
 
 def bootstrap_words(arguments: argparse.Namespace) -> tuple[str, ...]:
     """Returns the run's file and the options of `bootstrap`."""
-    names = (name for name in vars(arguments) if name not in _OF_ONE_START)
-    return str(arguments.file.absolute()), *option_words(arguments, names)
+    return str(arguments.file.absolute()), *option_words(arguments, KEPT_BY_FIRST_PEER)
 
 
 def remember_options(directory: Path, words: Sequence[str]) -> None:

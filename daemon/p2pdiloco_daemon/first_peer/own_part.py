@@ -1,0 +1,104 @@
+"""The owner's part in a run of `p2pdiloco train`: it trains here, and waits for the end."""
+
+import asyncio
+import logging
+import os
+import termios
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.orders import Start
+from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
+from p2pdiloco_daemon.first_peer.observer import Observer
+from p2pdiloco_daemon.first_peer.own_node import run_own_node
+from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.storage.files import logging_store_errors
+
+FAREWELL_S = 20.0
+"""Members that are relayed need the first peer until they have left. One with `--stay` never
+leaves."""
+POLL_S = 0.2
+_STDIN = 0
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class OwnPart:
+    """A `Companion` of the first peer. `words` are the options of the node in `directory`."""
+
+    directory: Path
+    words: Sequence[str]
+    has_ended: bool = False
+    """Whether the run has, so that the first peer or the node holds the final model."""
+
+    async def run(self, peer: FirstPeer, observer: Observer | None) -> None:
+        """Returns when the run has ended. Raises UserError if this machine cannot see that."""
+        if observer is None:
+            await self._train_without_observer(peer)
+            return
+        async with asyncio.TaskGroup() as tasks:
+            training = tasks.create_task(self._train(peer, observer), name="own node")
+            asking = tasks.create_task(_start_at_enter(peer, observer), name="Enter")
+            await observer.concluded.wait()
+            asking.cancel()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FAREWELL_S):
+                    await asyncio.wait((training,))
+                    await _members_gone(observer)
+            training.cancel()
+        self.has_ended = True
+
+    async def _train(self, peer: FirstPeer, observer: Observer) -> None:
+        problem = await run_own_node(peer, self.directory, self.words)
+        if problem:
+            logger.warning("`train` does not train here: %s", problem)
+        if not observer.shell.node.state.is_ending:
+            logger.warning("the run goes on with whoever else is in it, and is exported at its end")
+
+    async def _train_without_observer(self, peer: FirstPeer) -> None:
+        if problem := await run_own_node(peer, self.directory, self.words):
+            raise UserError(
+                f"this machine can neither follow the run nor train in it: {problem}. "
+                "`p2pdiloco bootstrap` serves the run to others"
+            )
+        self.has_ended = (await asyncio.to_thread(load_record, self.directory)).ended == "finished"
+
+
+async def _start_at_enter(peer: FirstPeer, observer: Observer) -> None:
+    """Lets the owner give the order of `p2pdiloco start` without a second terminal."""
+    node, loop, entered = observer.shell.node, asyncio.get_running_loop(), asyncio.Event()
+    if not node.state.awaits_start or node.strategy.tokens_merged or not _clear_input():
+        return
+    peer.options.say("press Enter to start without those who are missing")
+    loop.add_reader(_STDIN, entered.set)
+    try:
+        await entered.wait()
+    finally:
+        loop.remove_reader(_STDIN)
+    if _clear_input() and node.state.awaits_start:
+        with logging_store_errors():
+            await asyncio.to_thread(_order_start, peer.options)
+
+
+def _clear_input() -> bool:
+    """Drops what was typed. Returns False unless this process has a terminal's keyboard."""
+    with suppress(OSError, termios.error):
+        if os.tcgetpgrp(_STDIN) == os.getpgrp():
+            termios.tcflush(_STDIN, termios.TCIFLUSH)
+            return True
+    return False
+
+
+def _order_start(options: FirstPeerOptions) -> None:
+    with (files := options.owner_files).locked():
+        files.issue(files.orders(), options.owner, Start())
+
+
+async def _members_gone(observer: Observer) -> None:
+    node = observer.shell.node.state
+    while node.membership.alive(node.now):  # noqa: ASYNC110 (the core has no event for it)
+        await asyncio.sleep(POLL_S)

@@ -1,0 +1,97 @@
+"""A first peer keeps its directory, port and options, and no other run gets in its way."""
+
+import re
+import socket
+from pathlib import Path
+
+import pytest
+import torch
+
+from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.attach.owner import new_run
+from p2pdiloco_daemon.cli import bootstrap
+from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
+from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
+from p2pdiloco_daemon.storage.files import lock_directory
+
+LOCAL = "127.0.0.1"
+
+
+@pytest.fixture(autouse=True)
+def two_runs_of_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    monkeypatch.setattr(bootstrap, "PORT", probe_port(LOCAL, 0))
+    for path in (Path("a/run.toml"), Path("b/run.toml")):
+        new_run(torch.nn.Linear(4, 4), path)
+        path.write_text(re.sub('name = ".*"', 'name = "run"', path.read_text()))
+
+
+def start(folder: str, line: str = f"--listen {LOCAL}") -> FirstPeerOptions:
+    """Does all that `bootstrap` does before it serves."""
+    words = ["bootstrap", f"{folder}/run.toml", *line.split()]
+    arguments = build_parser(["bootstrap"]).parse_args(words)
+    with bootstrap.opened_run(arguments, *bootstrap.find_run(arguments)) as options:
+        return options
+
+
+def test_runs_of_one_name_have_a_directory_each_and_find_it_again() -> None:
+    a, b, a_again, b_again = map(start, "abab")
+    assert a.directory.name == "run" and b.directory.name.startswith("run-")
+    assert a.signed.run_id == a_again.signed.run_id != b.signed.run_id == b_again.signed.run_id
+
+
+def test_a_restart_has_the_options_of_the_last_start_unless_it_takes_them_back(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    port = probe_port(LOCAL, 0)
+    first = start("a", f"--listen {LOCAL} --port {port} --announce a.example:1 --no-evaluate")
+    again = start("a", "")
+    assert (again.listen, again.announced, again.evaluates) == (
+        first.listen,
+        first.announced,
+        False,
+    )
+    assert "as at the last start: --listen=127.0.0.1" in capsys.readouterr().err
+    changed = start("a", f"--forget no-evaluate --announce b.example:2 --port {bootstrap.PORT}")
+    assert changed.evaluates and changed.announced == ("/dns/b.example/tcp/2",)
+    assert changed.listen == (LOCAL, bootstrap.PORT)
+    assert start("a", f"--forget all --listen {LOCAL}").announced == ()
+
+
+def test_a_new_run_takes_another_port_if_the_usual_one_is_taken_and_keeps_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with socket.create_server((LOCAL, bootstrap.PORT)):
+        _, port = start("a").listen
+        for insisting in (f"--port {bootstrap.PORT}", "--announce a.example:1"):
+            with pytest.raises(UserError, match="cannot be used"):
+                start("b", f"--listen {LOCAL} {insisting}")
+    assert f"port {bootstrap.PORT} is taken, so this run takes {port}" in capsys.readouterr().err
+    assert start("a").listen == (LOCAL, port)
+
+
+def test_a_port_that_members_know_is_not_given_up() -> None:
+    anna = MemberEntry(peer="anna", invite="key", invite_name="anna")
+    write_members(start("a").directory, MembersFile(members=(anna,)))
+    with (
+        socket.create_server((LOCAL, bootstrap.PORT)),
+        pytest.raises(UserError, match="new invite"),
+    ):
+        start("a")
+
+
+def test_a_second_start_of_a_running_first_peer_is_told_so() -> None:
+    running, listening = lock_directory(start("a").directory), (LOCAL, bootstrap.PORT)
+    with running, socket.create_server(listening), pytest.raises(DirectoryInUseError):
+        start("a")
+
+
+def test_the_wait_is_signed_and_a_restart_keeps_it(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ("--wait-for 3", "", "--wait-for 2")
+    specs = [start("a", f"--listen {LOCAL} {each}").signed.spec for each in flags]
+    assert [spec.sync.wait_for for spec in specs] == [3, 3, 3]
+    assert capsys.readouterr().err.count("is ignored, because the run was signed to wait") == 1

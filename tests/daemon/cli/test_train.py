@@ -1,0 +1,120 @@
+"""`train` finds its run again, and two runs never share a file, a directory or a port."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.train_spec import spec_file_for
+
+JOB = "--model base --data chats.jsonl"
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    for model in ("base", "other"):
+        Path(model).mkdir()
+        Path(model, "config.json").write_text(json.dumps({"hidden_size": 64}))
+    Path("more").mkdir()
+    for data in ("chats.jsonl", "more/chats.jsonl", "Meine Gespräche.v2.jsonl", "会话.jsonl"):
+        Path(data).write_text('{"question": "Why?", "answer": "Because."}\n')
+
+
+def spec_file(line: str, *more: str) -> str:
+    return str(spec_file_for(build_parser(["train"]).parse_args(["train", *line.split(), *more])))
+
+
+def test_a_pretrained_model_gets_an_adapter_and_an_end() -> None:
+    draft = read_spec_file(Path(spec_file(JOB)))
+    assert (draft.name, bool(draft.adapter), draft.end.epochs) == ("chats", True, 3)
+    assert read_spec_file(Path(spec_file(f"{JOB} --adapter none"))).adapter is None
+    assert read_spec_file(Path(spec_file("--data chats.jsonl"))).end.epochs == 3
+
+
+@pytest.mark.parametrize(
+    ("data", "file"),
+    [("Meine Gespräche.v2.jsonl", "meine-gespr-che.toml"), ("会话.jsonl", "run.toml")],
+)
+def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
+    assert spec_file("--model base --data", data) == file
+
+
+@pytest.mark.parametrize(
+    "again",
+    [
+        JOB,
+        "--data ./chats.jsonl --model base/ --adapter LoRA --epochs 3",
+        f"{JOB} --invite anna --device cpu --port 9 --wait-for 2",
+        f"chats.toml {JOB}",
+        "chats.toml",
+    ],
+)
+def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
+    path = Path(spec_file(JOB))
+    path.write_text(
+        tuned := path.read_text().replace("learning_rate = 0.002", "learning_rate = 0.1")
+    )
+    assert "0.1" in tuned and spec_file(again) == "chats.toml"
+    assert path.read_text() == tuned and len(list(Path().glob("*.key"))) == 1
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "--model other --data chats.jsonl",
+        "--model base --data more/chats.jsonl",
+        *(f"{JOB} {more}" for more in ("--epochs 1", "--adapter none", "--max-tokens 1k")),
+    ],
+)
+def test_another_job_gets_another_file_and_both_are_found_again(
+    other: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert [spec_file(line) for line in (JOB, other) * 2] == ["chats.toml", "chats-2.toml"] * 2
+    assert "chats.toml describes another run" in capsys.readouterr().out
+    with pytest.raises(UserError, match=r"go on with that one: p2pdiloco train chats\.toml"):
+        spec_file(f"chats.toml {other}")
+
+
+@pytest.mark.parametrize("name", ["chats.toml", "chats.key"])
+def test_a_persons_own_file_of_that_name_is_left_alone(name: str) -> None:
+    Path(name).write_text("mine")
+    assert (spec_file(JOB), Path(name).read_text()) == ("chats-2.toml", "mine")
+
+
+def test_a_mistake_in_the_edited_file_starts_no_second_run() -> None:
+    path = Path(spec_file(JOB))
+    path.write_text(path.read_text().replace("learning_rate =", "lerning_rate ="))
+    with pytest.raises(UserError, match="lerning_rate"):
+        spec_file(JOB)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("", "say what to train"),
+        ("--epochs 2", "say what to train"),
+        ("--model base", "--model needs --data"),
+        ("missing.toml", "missing.toml"),
+        ("--model base --data none.jsonl", "no such file"),
+        (f"{JOB} --invite anna Anna", "empty or taken"),
+        (f"{JOB} --invite owner", "empty or taken"),
+    ],
+)
+def test_a_mistake_is_told_before_anything_is_written(
+    line: str, cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["train", *line.split()]) == 2
+    assert cause in capsys.readouterr().err and not list(Path().glob("*.toml"))
+
+
+def test_a_place_that_the_export_would_refuse_is_refused_at_the_start(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert main(["train", *JOB.split(), "--out", "base"]) == 2
+    assert "base exists and is not empty" in capsys.readouterr().err

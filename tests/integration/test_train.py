@@ -1,0 +1,126 @@
+"""`p2pdiloco train` takes a run from its data to the exported model, across a kill."""
+
+import os
+import pty
+import re
+import signal
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from tiny_checkpoint import write_chats, write_checkpoint
+
+from benchmarks.harness.daemons import (
+    LEAVE_S,
+    PATIENCE_S,
+    NodeProcess,
+    PagedDaemon,
+    free_port,
+    wait_until,
+)
+from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
+
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
+
+
+def command(folder: Path, *more: str) -> list[str]:
+    """Writes a model and data, and returns the words that train the one on the other."""
+    model, data = write_checkpoint(folder / "base"), write_chats(folder / "chats.jsonl")
+    where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
+    what = ["--model", str(model), "--data", str(data)]
+    return ["train", str(folder / "sums.toml"), *what, *where, *more]
+
+
+def started(stack: ExitStack, folder: Path, name: str, words: list[str]) -> PagedDaemon:
+    owner = PagedDaemon(folder / name, words)
+    stack.callback(owner.end)
+    return owner
+
+
+def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
+    tmp_path: Path,
+) -> None:
+    words = command(tmp_path, "--invite", "Anna", "--wait-for", "2", "--epochs", "1000")
+    with ExitStack() as stack:
+        killed = started(stack, tmp_path, "killed", words)
+        invite = killed.line_starting(PREFIX)
+        waiting = killed.until("its own node", lambda status: "1 of 2" in status["sentence"])
+        assert "Anna" in waiting["sentence"] and not waiting["completion"]["tokens_merged"]
+        anna = NodeProcess(tmp_path / "anna", invite)
+        stack.callback(anna.end)
+        before = killed.until("merges", lambda status: status["completion"]["tokens_merged"])
+        killed.kill()
+
+        owner = started(stack, tmp_path, "again", words)
+        again = read_invite(owner.line_starting(PREFIX))
+        assert again.bootstraps == read_invite(invite).bootstraps
+        wait_until("the killed command's children to end", killed.left_nothing)
+        status = owner.until("both", lambda status: len(others(status)) == 2)
+        assert status["run"]["id"] == before["run"]["id"]
+        assert {each["invite_name"] for each in status["overview"]["accounts"]} == {"owner", "Anna"}
+        assert main(["finish", "--dir", status["directory"]]) == 0
+        owner.children()
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+        assert anna.process.wait(PATIENCE_S) == 0, anna.words()
+        wait_until("its children to end", owner.left_nothing)
+
+    assert "Traceback" not in owner.words() and "not the final" not in owner.words()
+    assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
+    ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
+    assert ours.read_bytes() == hers.read_bytes()
+
+
+def others(status: JsonObject) -> list[JsonObject]:
+    return [each for each in status["members"] if each["alive"] and not each["is_self"]]
+
+
+@pytest.mark.exhaustive
+def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None:
+    words = command(tmp_path, "--epochs", "1", "--out", str(tmp_path / "result"))
+    with ExitStack() as stack:
+        for name in ("first", "second"):
+            owner = started(stack, tmp_path, name, words)
+            assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+    assert f"its model is in {tmp_path / 'result'}" in owner.words()
+    assert [path.name for path in tmp_path.glob("result*")] == ["result"]
+
+
+@pytest.mark.exhaustive
+def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
+        owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
+        owner.children()
+        owner.process.send_signal(signal.SIGINT)
+        assert owner.process.wait(LEAVE_S) == 130
+        wait_until("its children to end", owner.left_nothing)
+    assert "type the same command again" in owner.words().splitlines()[-1]
+    assert not (tmp_path / "sums-model").exists()
+
+
+@pytest.mark.exhaustive
+def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
+    words, said = command(tmp_path, "--wait-for", "2", "--epochs", "1"), b""
+    keyboard, terminal = pty.openpty()
+    environment = os.environ | {"HOME": str(tmp_path), "XDG_DATA_HOME": ""}
+    owner = subprocess.Popen(
+        cli_command(*words),
+        env=environment,
+        pass_fds=[terminal],
+        preexec_fn=lambda: os.login_tty(terminal),
+    )
+    os.close(terminal)
+    with owner, ExitStack() as stack:
+        stack.callback(os.close, keyboard)
+        stack.callback(owner.kill)
+        while not re.search(b"press Enter.*1 of 2", said, re.DOTALL):
+            said += os.read(keyboard, 1 << 16)
+        os.write(keyboard, b"\n")
+        while b"--gguf or --adapter" not in said:
+            said += os.read(keyboard, 1 << 16)
+        assert owner.wait(PATIENCE_S) == 0
+    assert (tmp_path / "sums-model" / "model.safetensors").exists()
