@@ -48,7 +48,10 @@ class Standing:
     def words(self) -> str:
         if self.end_tokens:
             return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
-        return f"{self.tokens:,} {self.unit}s merged" + ("" if self.is_at_end else ", no end set")
+        merged = f"{self.tokens:,} {self.unit}s merged"
+        if self.num_merges and not self.tokens:  # the gossip of 0.1.0 counted none
+            merged = plural(self.num_merges, "merge")
+        return merged if self.is_at_end else f"{merged}, no end set"
 
 
 def standing_of(peer: LocalPeer, run: LocalRun) -> Standing:

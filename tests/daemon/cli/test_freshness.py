@@ -84,6 +84,7 @@ def test_the_share_of_a_gossiping_node_is_that_of_its_tally() -> None:
     node = SavedRun.named("a", "gossip").node(1)
     (node / "node.json").write_text(json.dumps({"core": {"tally": [[1, 300], [2, 400]]}}))
     assert "(70 %" in doubt(node)
+    assert "(3 merges, no end set)" in doubt(SavedRun.named("b", "gossip", end={}).node(3))
 
 
 @pytest.mark.parametrize("best", [False, True])
