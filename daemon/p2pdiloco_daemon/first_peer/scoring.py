@@ -5,6 +5,7 @@ import math
 import mmap
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -27,7 +28,7 @@ from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -50,8 +51,8 @@ NUM_SAMPLES, PROMPT_CHARS_MAX = 3, 500
 """With their answers, they fit a screen."""
 PROMPTS_LOOKED_AT = 32
 """Enough to find some that differ."""
-ANSWER_S = 15.0
-"""The owner then waits at most a minute and a half for all answers."""
+ANSWERS_S = 45.0
+"""For all answers of one model, so that the owner waits at most a minute and a half."""
 
 
 class Measured(NamedTuple):
@@ -186,9 +187,9 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
         report(found := found._replace(base=_measure(task, model)))
     if request.wanted.samples and (prompts := _prompts_to_show(task)):
         set_weights(model, task.spec, _base_anchors(request.directory, signed.spec))
-        before = [Answer(*task.answer(model, each, ANSWER_S)) for each in prompts]
+        before = _answers(task, model, prompts)
         set_weights(model, task.spec, anchors)
-        after = [Answer(*task.answer(model, each, ANSWER_S)) for each in prompts]
+        after = _answers(task, model, prompts)
         texts = [_end_of(each.text.strip()) for each in prompts]
         found = found._replace(samples=tuple(map(Sample, texts, before, after)))
     return found
@@ -220,6 +221,15 @@ def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
 def _prompts_to_show(task: "Task") -> list["Prompt"]:
     distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
     return [each for each in distinct if each.text.strip()][:NUM_SAMPLES]
+
+
+def _answers(task: "Task", model: "PreTrainedModel", prompts: Sequence["Prompt"]) -> list[Answer]:
+    """Widens a base in 16 bits once and not for each token, if that leaves ample memory."""
+    from torch.nn.utils import parametrize
+
+    has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
+    with parametrize.cached() if has_room else nullcontext():
+        return [Answer(*task.answer(model, each, ANSWERS_S / len(prompts))) for each in prompts]
 
 
 def _end_of(text: str) -> str:
