@@ -18,7 +18,6 @@ from p2pdiloco.recipes.legacy import (
     SCALED_OUTER,
     SCALED_SPARSE,
     SPARSE,
-    SPARSE_OUTER,
 )
 from p2pdiloco.spec import (
     GenesisSpec,
@@ -34,6 +33,7 @@ from p2pdiloco.spec import (
 SIZE = 16_384
 TARGET: Vector = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / np.float32(10)
 TOKENS_PER_STEP = 100
+SPARSE_OUTER: dict[str, Any] = {"learning_rate": 0.7, "momentum": 0.0}
 NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
 """The [sync] of a new run of 0.2.0, and of one that does not scale its settings."""
 SCALED_RUN: dict[str, Any] = {
