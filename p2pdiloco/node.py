@@ -23,6 +23,7 @@ from p2pdiloco.protocol import (
     verdicts,
 )
 from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.allowance import Allowance
 from p2pdiloco.protocol.common_start import CommonStart
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
@@ -53,6 +54,7 @@ FAREWELLS_MAX = 64
 """This bounds the connections that a node opens to announce that it leaves."""
 STOPPED = "the node was stopped before they were merged"
 _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
+_ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged)
 
 
 class Node:
@@ -88,6 +90,7 @@ class Node:
         self.strategy = strategy(self.state)
         self.start = CommonStart(self.state)
         self.ending = Ending(self.state, self.strategy)
+        self.allowance = Allowance(self.state, self.strategy)
         self.dealer = config.deck and Dealer(self.state, config.deck, self.strategy)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
@@ -118,6 +121,9 @@ class Node:
             learner.follow_amendments(state)
             if isinstance(event, _STEERING_EVENTS):
                 steering.steer(state, self.strategy.tokens_merged)
+            is_due = isinstance(event, _ALLOWANCE_EVENTS) or self.strategy.heartbeats.is_due
+            if (is_due or state.is_ending != was_ending) and self.allowance.update():
+                self.strategy.heartbeats.deadline = now
             self.strategy.after_event(event)
             self._poll()
         actions, state.out = state.out, []
@@ -321,12 +327,14 @@ class Node:
     def _learner_started(self) -> None:
         if self.dealer:
             self.dealer.learner_started()  # first, since it steps as soon as it has the fragments
+        self.allowance.learner_started()
         learner.learner_started(self.state)
 
     def _steps_done(self, event: events.StepsDone) -> None:
         state = self.state
         before = [r.steps for r in state.registers]
         learner.steps_done(state, event)
+        self.allowance.steps_done(event.tokens)
         learner.update_speed_and_loss(state, event)
         if self.dealer:
             self.dealer.blocks_read(event.blocks)

@@ -5,6 +5,7 @@ rounds of gossip, and then answers snapshots.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
@@ -70,6 +71,7 @@ class VirtualLearner:
         self._held: set[int] = set()
         self._num_requests = 0
         self.is_paused = False
+        self._tokens_trained, self._tokens_max = 0, math.inf
         self._steering = (1.0, 1)
         self._commanded = asyncio.Event()
 
@@ -88,6 +90,7 @@ class VirtualLearner:
             _, steps = self._steering
             await asyncio.sleep(steps * self.step_s)
             result = trainer.step()
+            self._tokens_trained += result.tokens
             self._on_event(
                 learners.StepsDone(
                     step=trainer.num_steps,
@@ -165,6 +168,10 @@ class VirtualLearner:
     def deal(self, spans: Sequence[Span]) -> None:
         self.trainer.deal(spans)
 
+    def limit(self, tokens: int | None) -> None:
+        self._tokens_max = math.inf if tokens is None else tokens
+        self._commanded.set()
+
     def pause(self) -> None:
         self.is_paused = True
 
@@ -174,7 +181,10 @@ class VirtualLearner:
 
     def _can_step(self) -> bool:
         has_model = len(self._versions) == len(self.trainer.fragments)
-        return has_model and not (self.is_paused or self._held)
+        return has_model and not (self._rests() or self._held)
+
+    def _rests(self) -> bool:
+        return self.is_paused or self._tokens_trained >= self._tokens_max
 
     def _take_arrivals(self) -> None:
         trainer = self.trainer
@@ -209,7 +219,7 @@ class VirtualLearner:
             if version == base_version and self.trainer.steps[p]:
                 self._held |= {p} if hold else set()
                 self._on_event(self._snapshot(request_id, p))
-            elif version > base_version or self.is_paused:
+            elif version > base_version or self._rests():
                 self._on_event(learners.SnapshotRefused(request_id, p, "no step on that version"))
             else:
                 continue

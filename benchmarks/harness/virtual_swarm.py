@@ -68,6 +68,8 @@ class Member:
     """Whether version 0 is put on its disk. If not, it fetches what its directory lacks."""
     invite: str = ""
     """Members with the same label share an invite. Without one it has its own."""
+    loading_s: float = 0.0
+    """The time until its learner runs."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -77,9 +79,15 @@ class VirtualNode:
     shell: NodeShell
     tasks: asyncio.TaskGroup
 
-    def start_learner(self, learner: VirtualLearner) -> None:
-        self.shell.learner = learner
-        self.tasks.create_task(learner.run(), name="learner")
+    def start_learner(self, learner: VirtualLearner, after_s: float = 0.0) -> None:
+        async def run() -> None:
+            if after_s:
+                await asyncio.sleep(after_s)
+            self.shell.learner = learner
+            await learner.run()
+
+        self.shell.learner = None if after_s else learner
+        self.tasks.create_task(run(), name="learner")
 
     @property
     def node(self) -> Node:
@@ -274,7 +282,8 @@ class VirtualSwarm:
         member.tamper(shell)
         if member.trainer:
             on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales
-            node.start_learner(VirtualLearner(member.trainer, member.step_s, on_event, autoscales))
+            learner = VirtualLearner(member.trainer, member.step_s, on_event, autoscales)
+            node.start_learner(learner, member.loading_s)
         await asyncio.sleep(0)  # the others that start now are listed too
         shell.post(events.PeersFound(tuple(map(PeerId, self.network.contents))))
         while True:

@@ -1,6 +1,7 @@
 """Pure state machines: events in, actions out, time as an argument.
 
 actions        The actions that a node asks its shell to carry out.
+allowance      Limits the learner to its share of the tokens that the run has left.
 backoff        Exponential backoff for each peer.
 common_start   Holds the learner before its first step, until enough members are ready.
 credentials    Ties a node's key to the invite that it has joined with.

@@ -140,6 +140,13 @@ class PauseLearner:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitLearner:
+    """Act as if paused once the running learner has trained this many tokens. None lifts that."""
+
+    tokens: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class AmendLearner:
     """Use the amendment's inner learning rates from the next step on."""
 
@@ -309,7 +316,8 @@ CheckAction = KeepFallback | DropFallback | ScoreModel
 MergeAction = MergeRound | MergeGroup | DropRound | CommitRecord
 QuorumAction = ContributionAction | AuditAction | CheckAction | MergeAction
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues
-LearnerAction = InstallFragment | DealBlocks | PauseLearner | AmendLearner | SteerLearner
+LearnerSetting = DealBlocks | PauseLearner | LimitLearner | AmendLearner
+LearnerAction = InstallFragment | SteerLearner | LearnerSetting
 Action = (
     Send | Note | SaveOrders | FetchRecords | CatchUp | LearnerAction | QuorumAction | MixAction
 )

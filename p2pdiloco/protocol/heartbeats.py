@@ -139,6 +139,7 @@ class Heartbeats:
             reading=state.reading,
             batches_tag=state.batches_tag,
             is_checking=any(r.is_on_trial for r in state.registers),
+            is_resting=state.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
         )

@@ -17,8 +17,9 @@ PATIENCE_S = 60.0
 
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     """Updates whether the learner is stalled; call it after each event. `is_held` says that the
-    strategy makes the learner wait."""
-    if is_held or _shows_life(node, event):
+    learner is made to wait. One that rests must still take in the merges."""
+    rests = node.is_resting and all(r.installed == r.version for r in node.registers)
+    if is_held or rests or _shows_life(node, event):
         node.active_at = node.now
     was_still, node.stands_still = node.stands_still, _stands_still(node)
     if node.stands_still and not was_still:

@@ -21,7 +21,7 @@ from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
-from p2pdiloco.protocol.membership import Heard, Membership
+from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Amendment, Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
@@ -212,6 +212,8 @@ class CoreState:
     awaits_start: bool = False
     awaited: str = ""
     """A sentence on who is waited for. These two are kept by `common_start.py`."""
+    is_resting: bool = False
+    """Whether the learner has used its `Allowance`, and waits for a merge."""
     ending_since: float | None = None
     """When this node stopped its learner for the end of the run."""
     is_drained: bool = False
@@ -399,6 +401,17 @@ class CoreState:
     def lacks_quorum(self) -> bool:
         """Whether fewer members are ready than a merge needs. This scans the whole view."""
         return self.count_members(self.ready_peers) + 1 < self.config.times.quorum
+
+    @property
+    def num_learners(self) -> int:
+        """This node, and the others that train or may soon. This scans the whole view."""
+        donors = self.config.genesis_donors
+        return 1 + sum(
+            m.alive(self.now) and not m.heartbeat.is_observer
+            if m.heartbeat
+            else m.peer not in donors and (m.alive(self.now) or self.now < m.since + SUSPECT_MAX_S)
+            for m in self.membership.members.values()
+        )
 
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)

@@ -84,6 +84,12 @@ class Training:
         self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
         self.cut_short(machine)
 
+    def limit(self, machine: Machine, tokens: int | None) -> None:
+        learner = machine.learner
+        was_resting, learner.tokens_max = learner.rests, tokens
+        if was_resting and not learner.rests:
+            self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
+
     def cut_short(self, machine: Machine) -> None:
         """Brings the next boundary forward, for a request that waits for it."""
         learner = machine.learner

@@ -179,8 +179,12 @@ class LearnerModel:
     """Whether the counters of kept work go on whole, as in a scaled run."""
     steps_max: int | None = None
     """The steps after which it waits for the merge, in an rl run."""
+    tokens_trained: int = 0
+    tokens_max: int | None = None
+    """The tokens of this process, and the core's limit on them."""
 
     def start(self) -> None:
+        self.tokens_trained, self.tokens_max = 0, None
         self.alive, self.stepping, self.life = True, False, self.life + 1
         self.held = [None] * self.num_fragments
         self.steps = [0] * self.num_fragments
@@ -196,6 +200,7 @@ class LearnerModel:
         self.steps = [steps + num for steps in self.steps]
         self.tokens = [tokens + num * self.tokens_per_step for tokens in self.tokens]
         self.steps_total += num
+        self.tokens_trained += num * self.tokens_per_step
 
     def cut_short(self, now: float) -> bool:
         """Ends the batch at the next step boundary. Returns whether that shortened it."""
@@ -228,6 +233,8 @@ class LearnerModel:
     @property
     def rests(self) -> bool:
         """Whether it begins no further step, but answers requests."""
+        if self.tokens_max is not None and self.tokens_trained >= self.tokens_max:
+            return True
         return self.is_paused or (self.steps_max is not None and min(self.steps) >= self.steps_max)
 
 

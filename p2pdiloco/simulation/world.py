@@ -304,6 +304,8 @@ class World(DataPlane):
                 self._save_orders(machine)
             case actions.PauseLearner(is_paused):
                 self.training.pause(machine, is_paused)
+            case actions.LimitLearner(tokens):
+                self.training.limit(machine, tokens)
             case actions.AmendLearner(amendment):
                 machine.learner.amendment = amendment
             case actions.SteerLearner():

@@ -75,6 +75,10 @@ class Strategy(ABC):
         """The run's progress: the tokens that have gone into every fragment."""
         return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)
 
+    def share_left(self, tokens: float) -> float:
+        """Returns what this learner has yet to train for the swarm to reach `tokens`."""
+        return tokens - self.tokens_merged
+
     @property
     def is_drained(self) -> bool:
         """At the end of the run: whether the last work is merged, as far as this node can tell."""

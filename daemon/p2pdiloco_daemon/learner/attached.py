@@ -119,6 +119,9 @@ class AttachedLearner(Learner):
         """A script has no held-out set that the daemon knows of."""
         return None
 
+    def limit(self, tokens: int | None) -> None:
+        """A script never waits, and steps that are taken anyway had better count."""
+
     def _has_model(self) -> bool:
         return self._anchors() is not None
 

@@ -35,6 +35,8 @@ class FragmentServer:
         self.on_installed: Callable[[int], None] = lambda _version: None
         self.is_paused = False
         self.is_stopping = False
+        self.tokens_trained = 0
+        self._tokens_max = messages.UNLIMITED
         self._control = control
         self._memory = memory
         self._local = local
@@ -63,7 +65,11 @@ class FragmentServer:
     @property
     def is_blocked(self) -> bool:
         """Whether the daemon wants no step now."""
-        return self.is_paused or bool(self._held)
+        return self._rests or bool(self._held)
+
+    @property
+    def _rests(self) -> bool:
+        return self.is_paused or self.tokens_trained >= self._tokens_max
 
     def receive(self, expected_s: float = EXPECTED_INSTALL_S) -> None:
         """Handles what has arrived. It waits at most `expected_s`, for an announced install."""
@@ -124,6 +130,8 @@ class FragmentServer:
                 self._unreleased.discard(command.fragment)
             case messages.SetPaused():
                 self.is_paused = command.paused
+            case messages.Limit():
+                self._tokens_max = command.tokens
             case messages.Stop():
                 self.is_stopping = True
             case messages.Start():
@@ -180,7 +188,7 @@ class FragmentServer:
                 self._refuse(
                     request, f"the learner has version {version}, not {request.base_version}"
                 )
-            elif (self._local.steps[p] or self.is_paused) and p not in self._unreleased:
+            elif (self._local.steps[p] or self._rests) and p not in self._unreleased:
                 del self._requests[p]
                 if self._local.tokens[p]:
                     self._send_snapshot(request)

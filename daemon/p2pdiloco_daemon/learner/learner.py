@@ -42,6 +42,7 @@ from p2pdiloco_daemon.learner.messages import (
     IncomingScored,
     Install,
     Installed,
+    Limit,
     Message,
     Ready,
     ReleaseSnapshot,
@@ -302,6 +303,11 @@ class Learner(Supervisor[Command, Message]):
         """Scales the rates and the batch of this process. The next one starts with the spec's."""
         if child := self._ready_child():
             child.send(Steer(float(rate_factor), batch_factor))
+
+    def limit(self, tokens: int | None) -> None:
+        """Has this process rest once it has trained so many tokens. The next one has no limit."""
+        if child := self._ready_child():
+            child.send(Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
 
     def deal(self, spans: Sequence[Span]) -> None:
         """Names the blocks of the data that this process reads next."""

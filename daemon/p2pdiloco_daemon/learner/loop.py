@@ -216,6 +216,7 @@ class LearnerProcess:
         self._is_idle = False
         with self._steps.running():
             result = self._trainer.step()
+        self._server.tokens_trained += result.tokens
         step_s, step_queued_s = self._steps.take()
         stall_s, stall_queued_s = self._stalls.take()
         self._control.post(

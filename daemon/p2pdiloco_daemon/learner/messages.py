@@ -116,6 +116,13 @@ class Steer:
 
 
 @dataclass(frozen=True, slots=True)
+class Limit:
+    """The tokens of this process after which it acts as if paused."""
+
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
 class Deal:
     """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
 
@@ -216,6 +223,7 @@ Command = (
     | Blend
     | TakeSnapshot
     | ReleaseSnapshot
+    | Limit
     | SetPaused
     | Stop
     | TrainingCommand

@@ -172,14 +172,12 @@ class NodeShell:
             case actions.SteerLearner(rate_factor, batch_factor):
                 if self.learner:
                     self.learner.steer(rate_factor, batch_factor)
-            case actions.PauseLearner() | actions.AmendLearner() | actions.DealBlocks():
+            case _ if isinstance(action, actions.LearnerSetting):
                 self._command_learner(action)
             case _:
                 self.strategy.carry_out(action)
 
-    def _command_learner(
-        self, action: actions.PauseLearner | actions.AmendLearner | actions.DealBlocks
-    ) -> None:
+    def _command_learner(self, action: actions.LearnerSetting) -> None:
         """The core repeats these for each learner that starts."""
         if self.learner is None:
             return
@@ -187,6 +185,8 @@ class NodeShell:
             self.learner.amend(action.amendment)
         elif isinstance(action, actions.DealBlocks):
             self.learner.deal(action.spans)
+        elif isinstance(action, actions.LimitLearner):
+            self.learner.limit(action.tokens)
         elif action.is_paused:
             self.learner.pause()
         elif not self.node.state.settling:

@@ -288,11 +288,12 @@ class Gossiper:
         mine, due = node.local_steps(register), node.window(register).opens
         if not mine or node.settling or node.stands_still or not node.learner_alive:
             return False
-        done, ahead = [mine >= due], [False]
+        done, ahead = [mine >= due or node.is_resting], [False]
         for member, heartbeat in node.membership.ready(node.now):
             if heartbeat.step_s > 0 and node.cooled_down(member.peer):
                 head = heartbeat.heads[p]
-                same = head.version == register.version and heartbeat.local_steps[p] >= due
+                is_done = heartbeat.local_steps[p] >= due or heartbeat.is_resting
+                same = head.version == register.version and is_done
                 ahead.append(head.version > register.version)
                 done.append(ahead[-1] or same)
         num_ahead, num_others = ahead.count(True), len(ahead) - 1

@@ -1,6 +1,7 @@
 """The gossip strategy: plans its rounds, and routes events to them."""
 
 import statistics
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -23,6 +24,8 @@ from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
 UNSAVED = "in a round that was not on this node's disk when it ended"
 
+NEWS_BEATS = 2
+"""The count of a member's finished round arrives within this many heartbeats."""
 UPLOADS_AWAITED = 3
 """The last mix may take this many times as long as its uploads should."""
 
@@ -80,6 +83,8 @@ class GossipStrategy(Strategy):
         self.gossiper = Gossiper(state, self.fetcher, state.config.gossip)
         sizes, seed = state.config.gossip.sizes, state.config.gossip.seed
         self.last_mix = LastMix(state, sizes, seed) if sizes else None
+        self._trained: deque[tuple[float, int]] = deque()
+        """The times and tokens of the learner's last steps."""
 
     @property
     def deadline(self) -> float | None:
@@ -98,6 +103,18 @@ class GossipStrategy(Strategy):
         """The tokens of all members' finished rounds, as far as we have heard of them."""
         return self.state.tally.total // len(self.state.registers)
 
+    def share_left(self, tokens: float) -> float:
+        """Takes each of the others to have as many uncounted tokens as this learner."""
+        state = self.state
+        while self._trained and self._trained[0][0] < state.now - self._news_s():
+            self._trained.popleft()
+        pending = sum(state.ledger.pending) / len(state.registers)
+        unheard, num = max(pending, sum(each for _, each in self._trained)), state.num_learners
+        return (tokens - self.tokens_merged - pending - (num - 1) * unheard) / num
+
+    def _news_s(self) -> float:
+        return NEWS_BEATS * self.state.membership.heartbeat_s
+
     @property
     def is_drained(self) -> bool:
         return self.fetcher.adoption.is_open
@@ -109,6 +126,8 @@ class GossipStrategy(Strategy):
     def handle(self, event: events.Event) -> None:
         last = self.last_mix
         match event:
+            case events.StepsDone() if self.state.end_tokens:
+                self._trained.append((self.state.now, event.tokens))
             case events.StepsDone() | events.MachineMeasured():
                 pass
             case events.MixFetched() | events.MixFailed() if last and event.mix.part == "local":

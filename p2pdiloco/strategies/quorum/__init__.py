@@ -15,6 +15,7 @@ model_check   Adopts another member's lone work on trial, and keeps it if the he
 records       Builds the record of a round that this node merged, and describes records.
 rollback      Decides when a lineage must give way to a lighter one.
 round         One round at the synchronizer: open, gather, pull, merge, commit.
+shares        Shares out the tokens that a run has left, by the members' recent parts.
 speeds        Bounds the tokens of lone work by its maker's speed.
 spreader      Finds the spreader: a peer with the uplink to serve every merge to all.
 state         The state that the quorum roles share: leases, the plan, and due rounds.

@@ -159,14 +159,16 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
         resume_for_last_step(node)
-        if node.is_ending and not (register.steps or node.lacks_last_step(register)):
+        has_stopped = node.is_ending or node.is_resting
+        if has_stopped and not (register.steps or node.lacks_last_step(register)):
             failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
             return
         offer.preparing = True
         density = node.density(
             register.index, is_dense=offer.is_dense and node.ends_dense(register)
         )
-        node.do(PrepareContribution(offer.round, node.config.blocks, node.is_slow, density))
+        at_once = node.is_slow and not node.is_resting
+        node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 
 def resume_for_last_step(node: QuorumState) -> None:

@@ -235,15 +235,26 @@ class QuorumState(CoreState):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
         is_late = self.now > self.ending_since + drain_s
-        holds_rest = register.version > 0 and self.ends_dense(register)
+        holds_rest = self.learner_alive and register.version > 0 and self.ends_dense(register)
         learners = self._learners(register, ready)
         return not is_late and any(steps or holds_rest for steps, _, _ in learners)
 
     def lacks_last_step(self, register: QuorumRegister) -> bool:
-        """Whether a sparse merge has taken all our steps, and left the rest of their work for the
-        dense one. A contribution has at least one step, so the learner must make another."""
+        """Whether a merge has taken all our steps, and the last one needs us: for the rest of
+        their work if it is dense, or as a witness. A contribution has at least one step, so the
+        learner must make another."""
         is_idle = register.installed == register.version > 0 and not register.steps
-        return is_idle and self.ends_dense(register) and not self.is_closed(register)
+        is_needed = is_idle and (self.ends_dense(register) or self._would_end_lone(register))
+        return is_needed and not self.is_closed(register)
+
+    def _would_end_lone(self, register: QuorumRegister) -> bool:
+        """Whether the last round has only one member's steps, which all would have to check."""
+        if not (self.is_ending and self.end_tokens and self.config.by_invite and register.offer):
+            return False
+        p, version = register.index, register.version
+        here = ((invite, h) for invite, h in self.company() if h.heads[p].version == version)
+        stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
+        return len(stepped) <= 1 and self.invite_of(self.me) not in stepped
 
     def _all_have_stopped(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
@@ -354,9 +365,8 @@ class QuorumState(CoreState):
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
         keys, ready = ready, self.believed(ready)
-        if self._is_at_end() and not self._has_reached_end(register):
-            # The rest of the period would be trained at no rate.
-            return schedule.has_median_done([num for num, _ in self.learners(register, ready)], 1)
+        if self._is_due_for_end(register, ready):
+            return True
         if self.plan and not self.config.times.slack_steps:
             paces = [(steps, step_s) for steps, _, step_s in self._learners(register, ready)]
             return self.plan.is_due(register.index, register.version, paces)
@@ -369,8 +379,22 @@ class QuorumState(CoreState):
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
 
-    def _has_reached_end(self, register: QuorumRegister) -> bool:
+    def has_reached_end(self, register: QuorumRegister) -> bool:
         return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)
+
+    def _is_due_for_end(self, register: QuorumRegister, ready: Heard) -> bool:
+        """Whether the rest of the period would be trained at no rate, or not at all."""
+        if self.has_reached_end(register):
+            return False
+        resting = [h for _, h in ready if h.is_resting]
+        if not (self._is_at_end() or self.is_resting or resting):
+            return False
+        steps = [num for num, _ in self.learners(register, ready)]
+        if self._is_at_end() and schedule.has_median_done(steps, 1):
+            return True
+        speeds = [self.tokens_per_s, *(h.tokens_per_s for _, h in ready)]
+        idle = self.is_resting * self.tokens_per_s + sum(h.tokens_per_s for h in resting)
+        return any(steps) and 2 * idle >= sum(speeds)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
         """The median learner is done with its share: those behind it get as long again."""

@@ -20,7 +20,7 @@ from p2pdiloco.protocol.wire import (
     RoundOpened,
 )
 from p2pdiloco.strategies.base import Strategy
-from p2pdiloco.strategies.quorum import aggregator, contributor
+from p2pdiloco.strategies.quorum import aggregator, contributor, shares
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -65,6 +65,9 @@ class QuorumStrategy(Strategy):
             (r.round and not r.round.upstream) or state.has_last_work(r, ready)
             for r in state.registers
         )
+
+    def share_left(self, tokens: float) -> float:
+        return shares.share_left(self.state, tokens)
 
     def ledger_restored(self) -> None:
         self.fetcher.rollbacks.resume()

@@ -33,6 +33,7 @@ from p2pdiloco_daemon.learner.messages import (
     Install,
     Installed,
     Learn,
+    Limit,
     Message,
     ReleaseSnapshot,
     RoundEnded,
@@ -335,6 +336,13 @@ def test_paused_it_hands_out_its_last_steps_and_refuses_to_wait_for_more(scene: 
         SnapshotTaken(1, 0, 0, 1, steps=2, tokens=2 * STEP_TOKENS),
         SnapshotRefused(2, 1, "the learner had nothing to learn from"),
     ]
+
+
+def test_it_stops_at_its_limit_without_being_told_again(scene: Scene) -> None:
+    before = [Limit(2 * STEP_TOKENS + 1), *BOTH]
+    heard = scene.run({0: before, 3: [Install(1, 1, 2), TakeSnapshot(1, 1, 1, 2), Stop()]})
+    assert heard[-1] == SnapshotRefused(1, 1, "the learner had nothing to learn from")
+    assert scene.trainer.num_steps == 3
 
 
 def test_new_peaks_apply_from_the_next_step(scene: Scene) -> None:

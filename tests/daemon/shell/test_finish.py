@@ -11,6 +11,7 @@ from tiny_run import Swarm, new_run, old_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.protocol.allowance import Allowance
 from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.peers.client import Refused, Unreachable
@@ -36,7 +37,11 @@ def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path, draft: Run
     play_swarm(tmp_path, scenario, draft)
 
 
-def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(tmp_path: Path) -> None:
+def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Allowance, "update", lambda self: False)  # both step on, as scripts do
+
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
         await swarm.train(1)

@@ -1,0 +1,49 @@
+"""Shares out the tokens that a run has left, by the members' recent parts.
+
+No counter or speed in a heartbeat is used. A member can lower the others' shares only by being
+there, or by work that is merged.
+"""
+
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+FRAGMENTS_READ, RECORDS_READ = 4, 2
+"""The parts are read from the newest records of the first fragments. One alone may lack members."""
+NEWCOMERS_SHARE = 1 / 12
+"""The others may have shared out all that is left, so until its work is merged a newcomer has only
+a part in this share of the run."""
+
+
+def share_left(node: QuorumState, tokens: float) -> float:
+    """Returns what this learner has yet to train for the next fragment to reach `tokens`."""
+    chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
+    records = [record for chain in chains for record in chain.records[-RECORDS_READ:]]
+    part, most = _part_in(records, node), tokens
+    if not part:
+        is_late = records or any(register.newest_seen > 0 for register in node.registers)
+        part, most = 1 / node.num_learners, tokens * (NEWCOMERS_SHARE if is_late else 1.0)
+    shares = (
+        part * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
+        for r in node.registers
+        if not node.has_reached_end(r)
+    )
+    return min(shares, default=0.0)
+
+
+def _part_in(records: list[Record], node: QuorumState) -> float:
+    """Returns our part of these merges, less an even part for each learner that they lack."""
+    if not (own := sum(record.tokens_of(node.me) for record in records)):
+        return 0.0
+    part = min(1.0, own / max(1, sum(record.tokens for record in records)))
+    if any(record.groups for record in records):  # they do not name their members
+        return part
+    merged = {each.peer for record in records for each in record.contributors}
+    stepping = {m.peer for m, h in node.membership.ready(node.now) if h.step_s}
+    return part * len(merged) / len(merged | stepping)
+
+
+def _unmerged(node: QuorumState, register: QuorumRegister) -> int:
+    """The ledger counts merged tokens as pending until the learner has received the merge."""
+    head = register.chain.head if register.chain else None
+    merged = head.tokens_of(node.me) if head and register.installed == head.version - 1 else 0
+    return max(0, node.ledger.pending[register.index] - merged)
