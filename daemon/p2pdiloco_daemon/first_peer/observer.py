@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
+from functools import partial
 
 from aiohttp import web
 
@@ -24,11 +25,9 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.keeper import Keeper
+from p2pdiloco_daemon.first_peer.scorer import Scorer
 from p2pdiloco_daemon.first_peer.scoring import (
-    Findings,
-    Wanted,
     examine,
-    held_out_loss,
     why_no_room,
     why_unscored,
 )
@@ -102,21 +101,11 @@ class Observer:
             options.directory, shell.node, shell.storage, curves, node.average, self._keeper
         )
         self._evaluator.problem = self.why_unscored
-        self._scoring = asyncio.Lock()
-        """There is memory for one scoring child."""
+        self._scorer = Scorer(partial(examine, options.signed.spec, options.directory))
         shell.held_out_loss = self._held_out_loss
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> float | None:
-        if self.why_unscored:
-            return None
-        options = self._peer.options
-        async with self._scoring:
-            return await held_out_loss(options.signed.spec, options.directory, anchors)
-
-    async def _examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
-        options = self._peer.options
-        async with self._scoring:
-            return await examine(options.signed.spec, options.directory, anchors, wanted)
+        return None if self.why_unscored else await self._scorer.loss(anchors)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         shell, packed = self.shell, self._peer.options.signed.pack()
@@ -155,7 +144,7 @@ class Observer:
         if self._keeper:
             background["kept states"] = self._keeper.run(is_scored=not self.why_unscored)
         if not self.why_unscored:
-            background["evaluation"] = self._evaluator.run(self._examine)
+            background["evaluation"] = self._evaluator.run(self._scorer.examine)
         return background
 
     def invite_name_of(self, peer: PeerId) -> str | None:

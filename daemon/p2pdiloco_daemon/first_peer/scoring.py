@@ -110,13 +110,6 @@ async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
     return None
 
 
-async def held_out_loss(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
-    """Scores the anchors at once, for a check of lone work."""
-    findings = await examine(spec, directory, anchors, Wanted(is_urgent=True))
-    assert findings.merged
-    return findings.merged.loss
-
-
 async def examine(
     spec: RunSpec, directory: Path, anchors: Sequence[Vector], wanted: Wanted
 ) -> Findings:

@@ -1,0 +1,46 @@
+"""Lets one scoring child run at a time, the urgent ones first."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+
+Examine = Callable[[Sequence[Vector], Wanted], Coroutine[None, None, Findings]]
+
+
+class Scorer:
+    """There is memory for one child. One of low priority can take minutes beside a learner, and
+    the first peer follows no merges while a check of lone work waits for it."""
+
+    def __init__(self, examine: Examine) -> None:
+        self._examine = examine
+        self._turn = asyncio.Lock()
+        self._background: asyncio.Task[Findings] | None = None
+
+    async def loss(self, anchors: Sequence[Vector]) -> float:
+        """Scores the anchors at once, for a check of lone work. The loss may be NaN."""
+        findings = await self.examine(anchors, Wanted(is_urgent=True))
+        assert findings.merged
+        return findings.merged.loss
+
+    async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+        """Work that has to give way is repeated as urgent, so that it does so only once."""
+        if not (wanted.is_urgent or self._turn.locked()):
+            if (findings := await self._unless_displaced(anchors, wanted)) is not None:
+                return findings
+        elif wanted.is_urgent and self._background:
+            self._background.cancel()
+        async with self._turn:
+            return await self._examine(anchors, wanted._replace(is_urgent=True))
+
+    async def _unless_displaced(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings | None:
+        async with self._turn:
+            work = self._background = asyncio.create_task(self._examine(anchors, wanted))
+            try:
+                await asyncio.wait((work,))
+            finally:
+                self._background = None
+                if work.cancel():
+                    await asyncio.wait((work,))
+        return None if work.cancelled() else work.result()

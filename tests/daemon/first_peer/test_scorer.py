@@ -1,0 +1,53 @@
+"""A check of lone work never waits for a score of low priority."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco_daemon.first_peer.scorer import Scorer
+from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
+
+URGENT_S, BACKGROUND_S = 10.0, 100.0
+
+
+class Children:
+    """Takes ten times as long at low priority, and counts those that run."""
+
+    def __init__(self) -> None:
+        self.num_running = 0
+
+    async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+        self.num_running += 1
+        try:
+            assert self.num_running == 1
+            await asyncio.sleep(URGENT_S if wanted.is_urgent else BACKGROUND_S)
+            return Findings(merged=Measured(1.0), base=Measured(2.0) if wanted.base else None)
+        finally:
+            self.num_running -= 1
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 1.0, 99.0])
+def test_checks_go_first_and_the_score_that_gave_way_still_ends(delay_s: float) -> None:
+    async def main() -> None:
+        scorer, now = Scorer(Children().examine), asyncio.get_running_loop().time
+        score = asyncio.create_task(scorer.examine((), Wanted(base=True)))
+        await asyncio.sleep(delay_s)
+        asked_at = now()
+        assert await scorer.loss(()) == 1.0 and now() - asked_at == pytest.approx(URGENT_S)
+        await scorer.loss(())
+        assert score.done() and score.result().base == Measured(2.0)
+
+    run_virtual(main())
+
+
+def test_a_score_that_is_cancelled_leaves_no_child() -> None:
+    async def main() -> None:
+        children = Children()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(Scorer(children.examine).examine((), Wanted()), 1.0)
+        assert children.num_running == 0
+
+    run_virtual(main())
