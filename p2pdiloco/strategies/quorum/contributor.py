@@ -124,7 +124,8 @@ def _reason_not_to_offer(
         return "the learner is not running"
     if node.stands_still and not node.is_slow:  # a slow one offers its last snapshot
         return "the learner stands still"
-    if node.is_slow and register.installed != register.version:
+    is_too_late = node.is_ending and not node.step_s  # its first step would be overwritten
+    if (node.is_slow or is_too_late) and register.installed != register.version:
         return NO_NEW_STEP
     return None
 

@@ -251,6 +251,8 @@ class QuorumState(CoreState):
         """Whether the last round has only one member's steps, which all would have to check."""
         if not (self.is_ending and self.end_tokens and self.config.by_invite and register.offer):
             return False
+        if not 0 < self.step_s < self.gather_s() / 4 or len(self.training_invites()) < 2:
+            return False  # the round would wait for our step in vain
         p, version = register.index, register.version
         here = ((invite, h) for invite, h in self.company() if h.heads[p].version == version)
         stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}

@@ -106,6 +106,18 @@ def test_the_share_of_a_member_that_fails_is_trained_by_the_other(kind: str, fau
         world.run(world.now + 1)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_the_last_round_does_not_wait_for_a_learner_that_has_never_stepped(seed: int) -> None:
+    dense = replace(SWARMS["scaled"].adaptive, density=None)
+    world, (busy, late) = short_run(
+        [0.1, 1000.0], 40, seed=seed, adaptive=dense, invites=("a",) * 2
+    )
+    world.start_all()
+    while not (busy.node and busy.node.state.is_ending):
+        world.run(world.now + 0.5)
+    finish(world, [busy, late], within_s=18)
+
+
 @pytest.mark.parametrize("num_old", [1, 2])
 def test_nodes_that_know_no_allowance_end_the_run_with_those_that_do(num_old: int) -> None:
     world, machines = short_run([0.5, 0.5, 0.05], 100)
