@@ -158,9 +158,10 @@ class Evaluator:
                 await self._evaluate_base(score)
 
     def _is_under_way(self) -> bool:
-        """Whether members train. One that starts on this machine has then measured its memory."""
+        """Whether members train, or wait for others. One that starts on this machine has then
+        measured its memory."""
         state = self._node.state
-        trains = any(beat.step_s for _, beat in state.membership.ready(state.now))
+        trains = any(beat.step_s or beat.is_loaded for _, beat in state.membership.ready(state.now))
         return trains and self._node.condition is Condition.FOLLOWING
 
     @property

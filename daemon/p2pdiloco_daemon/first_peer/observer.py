@@ -92,6 +92,8 @@ class Observer:
         self.why_unscored = why_unscored
         self.concluded = asyncio.Event()
         """Set once the owner has been told the result, and while the run stays finished."""
+        self.own_loss = ""
+        """The loss of the node that the command runs beside this peer, in words."""
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
         self._keeper = None
@@ -135,7 +137,7 @@ class Observer:
             "the end": self._tell_of_end(),
         }
         if self._peer.options.supervisor_fd is None:
-            background["progress"] = show_progress(self._peer.status.build)
+            background["progress"] = show_progress(self._peer.status.build, lambda: self.own_loss)
         if shell.node.state.config.is_thrifty:
             peer = self._peer
             background["uplink"] = report_uplink_capacity(

@@ -4,8 +4,9 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
@@ -25,17 +26,23 @@ _WORTH_SHOWING = re.compile(r"[\d:]{8} INFO ((?:the status page is at|the learne
 logger = logging.getLogger(__name__)
 
 
-async def run_own_node(peer: FirstPeer, directory: Path, words: Sequence[str]) -> str | None:
+async def run_own_node(
+    peer: FirstPeer,
+    directory: Path,
+    words: Sequence[str],
+    on_loss: Callable[[str], None] = lambda _: None,
+) -> str | None:
     """Runs `join` with the options `words` until it exits, and stops it when cancelled.
 
     Returns why it has failed, or None if it has ended in order.
     """
     if not await _is_vacated(directory):
         return f"another process runs the node in {directory}"
+    on_event = partial(_take_event, on_loss)
     for _ in range(1 + RESTARTS_MAX):
         command = cli_command("join", await asyncio.to_thread(_invite, peer), *words)
         try:
-            node = SupervisedCommand(command, _show_line, _show_event, has_own_session=True)
+            node = SupervisedCommand(command, _show_line, on_event, has_own_session=True)
         except OSError as error:
             return f"its node cannot be started: {error}"
         try:
@@ -95,6 +102,8 @@ def _show_line(line: str) -> None:
         logger.info("this machine's node: %s", match[1])
 
 
-def _show_event(event: Event) -> None:
-    if event.kind == "warning":
+def _take_event(on_loss: Callable[[str], None], event: Event) -> None:
+    if event.kind == "loss":
+        on_loss(event.text)
+    elif event.kind == "warning":
         logger.warning("this machine's node: %s", event.text)

@@ -53,7 +53,11 @@ class OwnPart:
         self.has_ended = True
 
     async def _train(self, peer: FirstPeer, observer: Observer) -> None:
-        problem = await run_own_node(peer, self.directory, self.words)
+        def on_loss(words: str) -> None:
+            observer.own_loss = words
+
+        problem = await run_own_node(peer, self.directory, self.words, on_loss)
+        on_loss("")
         if problem:
             logger.warning("`train` does not train here: %s", problem)
         if not observer.shell.node.state.is_ending:

@@ -61,7 +61,7 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.api_routes import add_api
-from p2pdiloco_daemon.status.progress_line import losses_of, show_progress
+from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.signals import stop_signals
@@ -260,8 +260,8 @@ def _background_tasks(
         "the end": _until_finished(context, run),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
-    if context.options.supervisor_fd is None:
-        background["progress"] = show_progress(context.status.build)
+    tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
+    background["progress"] = tell_progress(context.status.build)
     if context.scripts is None:  # a script cannot be paused
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:

@@ -9,6 +9,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
 from p2pdiloco_daemon.status.view import NodeState, Status
+from p2pdiloco_daemon.system.processes.command import send_event, sends_events
 from p2pdiloco_daemon.system.progress import live_line
 
 LOOK_S = 1.0
@@ -22,15 +23,18 @@ _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 logger = logging.getLogger(__name__)
 
 
-async def show_progress(read_status: Callable[[], Status]) -> None:
-    """Keeps the line current on a terminal, and elsewhere logs it now and then."""
+async def show_progress(
+    read_status: Callable[[], Status], own_loss: Callable[[], str] = lambda: ""
+) -> None:
+    """Keeps the line current on a terminal, and elsewhere logs it now and then. `own_loss` is that
+    of a node that trains beside a first peer."""
     now = asyncio.get_running_loop().time
     logged, logged_at, logged_activity = "", now(), None
     with live_line() as show:
         while True:
             await asyncio.sleep(LOOK_S)
             status = read_status()
-            line = line_of(status)
+            line = line_of(status, own_loss())
             activity = [each.cause for each in status.findings], _is_at_work(status)
             pause_s = LOG_EVERY_S if activity == logged_activity else LOG_NEWS_S
             if not show(line) and line not in ("", logged) and now() >= logged_at + pause_s:
@@ -38,14 +42,27 @@ async def show_progress(read_status: Callable[[], Status]) -> None:
                 logged, logged_at, logged_activity = line, now(), activity
 
 
-def line_of(status: Status) -> str:
+async def send_losses(read_status: Callable[[], Status]) -> None:
+    """Tells the loss to a supervisor that has asked for events, for a line of its own."""
+    sent = ""
+    while sends_events():
+        await asyncio.sleep(LOOK_S)
+        if sent != (sent := ", ".join(losses_of(read_status()))):
+            send_event("loss", sent)
+
+
+def line_of(status: Status, own_loss: str = "") -> str:
     """Returns the figures while there is training, else the sentence, and nothing at the end."""
     if status.state is NodeState.FINISHED:
         return ""
     if not _is_at_work(status):
         return printable(status.sentence)
-    labels = ", ".join(each.label for each in status.findings)
-    return f"{labels}: {', '.join((*_progress(status), *losses_of(status), *_swarm(status)))}"
+    labels = (
+        "Training" if own_loss and each.cause is Cause.FOLLOWING else each.label
+        for each in status.findings
+    )
+    figures = filter(None, (*_progress(status), own_loss, *losses_of(status), *_swarm(status)))
+    return f"{', '.join(labels)}: {', '.join(figures)}"
 
 
 def losses_of(status: Status) -> Iterator[str]:

@@ -214,10 +214,13 @@ def test_tensorboard_reads_one_curve_across_restarts(run: Run) -> None:
     assert points == [(0, BASE_LOSS), (100, 3), (200, 2), (300, 1)]
 
 
-def test_the_base_is_scored_once_when_members_train_and_is_never_the_best(run: Run) -> None:
-    run.members = [(None, SimpleNamespace(step_s=0))]
+@pytest.mark.parametrize("step_s", [1, 0], ids=["train", "wait for the start"])
+def test_the_base_is_scored_once_when_members_are_ready_and_is_never_the_best(
+    run: Run, step_s: float
+) -> None:
+    run.members = [(None, SimpleNamespace(step_s=0, is_loaded=False))]
     assert run.follow([None]).status().curve == ()
-    run.members = [(None, SimpleNamespace(step_s=1))]
+    run.members = [(None, SimpleNamespace(step_s=step_s, is_loaded=not step_s))]
     status = run.follow([None], every_s=SCORE_S + 2).status()
     assert (status.curve, status.base_loss) == (((0, BASE_LOSS),), BASE_LOSS)
     assert status.loss is status.best_loss is None

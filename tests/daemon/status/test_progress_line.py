@@ -46,6 +46,12 @@ def test_the_first_peer_shows_the_held_out_loss_and_the_speed() -> None:
     assert line.endswith(" left, held-out loss 2.500, 2 members, 200 tokens/s")
 
 
+def test_the_first_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
+    line = line_of(first_peer().reporter.status(), "training loss 1.500 at step 3")
+    assert line.startswith("Training: 25 %, ")
+    assert " left, training loss 1.500 at step 3, held-out loss 2.500, " in line
+
+
 def test_the_speeds_give_the_time_left_only_until_the_merges_could() -> None:
     unknown = replace(QUARTER, left_s=None)
     assert "30 s left" in line_of(member(completion=unknown, merges_total=0))

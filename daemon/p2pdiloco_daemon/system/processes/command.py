@@ -21,8 +21,9 @@ _LINE_BYTES_MAX = 1 << 16
 _EVENT_CHARACTERS_MAX = 5000
 """More than any invite. Even if all are escaped as surrogate pairs, they fit a line."""
 
-EventKind = Literal["invite", "staying", "warning", "error"]
-"""A first peer serves; it stays after its supervisor; a warning was logged; the command fails."""
+EventKind = Literal["invite", "staying", "loss", "warning", "error"]
+"""A first peer serves; it stays after its supervisor; a node's loss has changed; a warning was
+logged; the command fails."""
 
 _sends_events = False
 
@@ -41,6 +42,10 @@ def cli_command(*arguments: str) -> list[str]:
 def enable_events(is_enabled: bool) -> None:
     global _sends_events
     _sends_events = is_enabled
+
+
+def sends_events() -> bool:
+    return _sends_events
 
 
 def send_event(kind: EventKind, text: str = "") -> None:
