@@ -11,7 +11,7 @@ REAL_VALUES = 21_000_000
 """The size of the adapter that the links carry."""
 BATCH_SIZE, STEP_S = 4, 1.0
 LEARNING_RATE = 5e-3
-"""The spec's rate in every cell. It is the best for one machine and 600 steps."""
+"""The spec's rate in every cell. It suits one machine with the default batch."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,7 @@ class Alone:
 
     batch_size: int
     learning_rate: float
+    betas: tuple[float, float] = (0.9, 0.95)
 
 
 ADAPTER_CELLS = {
@@ -45,10 +46,11 @@ ADAPTER_CELLS = {
 }
 
 ALONE = {
-    150: Alone(4, 5e-3),
-    300: Alone(4, 5e-3),
-    600: Alone(4, 5e-3),
+    150: Alone(2, 7e-3, (0.8, 0.95)),
+    300: Alone(2, 7e-3, (0.8, 0.95)),
+    600: Alone(2, 4e-3),
     1200: Alone(4, 5e-3),
     2400: Alone(4, 5e-3),
 }
-"""By its time in steps of the default batch."""
+"""By its time in steps of the default batch. Each is the best of three to eight settings on seed 0,
+but the first and the last, which have those of their neighbours."""
