@@ -82,9 +82,13 @@ def others(status: JsonObject) -> list[JsonObject]:
 def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None:
     words = command(tmp_path, "--epochs", "1", "--out", str(tmp_path / "result"))
     with ExitStack() as stack:
-        for name in ("first", "second"):
-            owner = started(stack, tmp_path, name, words)
-            assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+        owner = started(stack, tmp_path, "first", words)
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+        owner = started(stack, tmp_path, "second", [*words, "--stay"])
+        owner.line_starting("the page stays up")
+        assert owner.get()["overview"]["evaluation"]["samples"]
+        owner.leave()
+        assert owner.process.wait() == 0, owner.words()
     assert f"its model is in {tmp_path / 'result'}" in owner.words()
     assert [path.name for path in tmp_path.glob("result*")] == ["result"]
 

@@ -42,5 +42,6 @@ simulate         `p2pdiloco simulate`: goodput and uptime of a run under failure
 start            `p2pdiloco start`: starts a run without the members that it waits for.
 status           `p2pdiloco status`: prints the state of this machine's node and first peer.
 train            `p2pdiloco train`: the owner's whole job, from the spec to the exported model.
+train_export     Exports the model at the end of `train`, once.
 train_spec       Finds the spec file that `train` means, and writes it the first time.
 """

@@ -1,34 +1,25 @@
 """`p2pdiloco train`: the owner's whole job, from the spec to the exported model.
 
-new -> bootstrap, in this process, with `join` as its child -> export
+`new` and `bootstrap` run in this process, and `join` and `export` as its children.
 """
 
 import argparse
 import os
-import shlex
 import sys
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pydantic import BaseModel
-
-from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli import bootstrap, export, join
+from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.directories import directory_path, node_directory
-from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
-from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.new import add_draft_options
-from p2pdiloco_daemon.cli.train_spec import numbered, spec_file_for
-from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
-from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
-from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE, RELAY_INVITE
-from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
+from p2pdiloco_daemon.cli.train_export import FinalExport
+from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
@@ -37,14 +28,6 @@ if TYPE_CHECKING:
 
 INVITES_MAX = 16
 """More would scroll out of a terminal. `p2pdiloco invite` makes any number."""
-
-
-class Exported(BaseModel, frozen=True):
-    """The last export of `train`, which need not be written again."""
-
-    path: str
-    merges: tuple[int, int]
-    """The last rollback's number, and the merges in the model."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -81,6 +64,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="DIR",
         help="where to export the model (default: NAME-model, beside FILE)",
     )
+    parser.add_argument(
+        "--stay",
+        action="store_true",
+        help="after the export, keep the status page up and serve late members until Ctrl-C",
+    )
     add_draft_options(parser.add_argument_group("the run"), adapter="lora, with --model")
     bootstrap.add_peer_options(parser.add_argument_group("the first peer"))
     _add_node_options(parser)
@@ -95,41 +83,27 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    started_at = time.time()
     _require_own_names(arguments.invite)
     arguments.file = spec_file_for(arguments)
     draft, owner = bootstrap.find_run(arguments)
     if draft.model.module:
         raise UserError(f"{arguments.file} is a script's run; `p2pdiloco.attach` trains it")
-    _require_free_out(arguments)
+    export = FinalExport(file=arguments.file, directory=arguments.dir, out=arguments.out)
+    export.require_free()
     with bootstrap.opened_run(arguments, draft, owner) as options:
         spec, directory = options.signed.spec, node_directory(options.signed.run_id)
         # imported late: hivemind takes seconds, and a mistake should be told at once
         from p2pdiloco_daemon.first_peer.own_part import OwnPart
 
-        part = OwnPart(directory, _node_words(arguments, spec))
+        part = OwnPart(directory, _node_words(arguments, spec), export.write, arguments.stay)
         if spec.end_tokens is None:
             print("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         invitees = _invitees(arguments.invite, options)
         bootstrap.serve(replace(options, exports=True, invitees=invitees), part.run)
-    if not part.has_ended:
-        print("stopped before the end; type the same command again to go on", file=sys.stderr)
+    if export.exit_code is None:
+        print("stopped before the export; type the same command again to go on", file=sys.stderr)
         return 130
-    code = _export(arguments)
-    if absent := _absent_since(started_at, arguments.dir):
-        print(
-            f"not seen since this start: {printable(', '.join(absent))}. If they trained on "
-            "elsewhere, theirs may be the final model. To fetch it, run `p2pdiloco bootstrap "
-            f"{shlex.quote(str(arguments.file))}` while one of them runs `join`, and export again"
-        )
-    return code
-
-
-def _absent_since(started_at: float, directory: Path) -> list[str]:
-    """Names the members with merged work that the first peer has not heard since then."""
-    members = (read_members(directory) or MembersFile()).members
-    absent = (m for m in members if m.tokens_merged and (m.last_seen or 0.0) < started_at)
-    return [m.invite_name or m.peer[-ID_CHARS:] for m in absent if m.invite_name != OWNER_INVITE]
+    return export.exit_code
 
 
 def _require_own_names(names: list[str]) -> None:
@@ -164,43 +138,3 @@ def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
         base = arguments.file.absolute().parent
         words += (f"--data={base / os.path.expanduser(path)}" for path in spec.data.paths)
     return words
-
-
-def _require_free_out(arguments: argparse.Namespace) -> None:
-    """Refuses at the start a place that the export would refuse at the end."""
-    earlier = read_model(_note_path(arguments.dir), Exported)
-    if arguments.out and not (earlier and Path(earlier.path) == arguments.out.absolute()):
-        require_free_directory(arguments.out)
-
-
-def _export(arguments: argparse.Namespace) -> int:
-    directory: Path = arguments.dir
-    source = newest_peer(local := run_of(directory))
-    model = standing_of(source, local)
-    merges, earlier = (model.epoch, model.num_merges), read_model(_note_path(directory), Exported)
-    out: Path = arguments.out or arguments.file.with_name(f"{arguments.file.stem}-model")
-    is_written = earlier and earlier.merges == merges and not _is_free(Path(earlier.path))
-    if earlier and is_written and (not arguments.out or earlier.path == str(out.absolute())):
-        print(
-            f"this run had ended before, and its model is in {earlier.path}\n"
-            "for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
-        )
-        return 0
-    out = next(filter(_is_free, numbered(out)))
-    export.add_parser(commands := argparse.ArgumentParser().add_subparsers())
-    code = export.run(
-        commands.choices["export"].parse_args([f"--from={source.directory}", "--", str(out)])
-    )
-    with logging_store_errors():
-        write_model(_note_path(directory), Exported(path=str(out.absolute()), merges=merges))
-    command = f"p2pdiloco export DIR --run {local.id[:ID_DIGITS]}"
-    print(f"for Ollama or peft: {command}, with --gguf or --adapter")
-    return code
-
-
-def _is_free(directory: Path) -> bool:
-    return not os.path.lexists(directory) or (directory.is_dir() and not any(directory.iterdir()))
-
-
-def _note_path(directory: Path) -> Path:
-    return directory / FOLDER / "exported.json"

@@ -18,7 +18,7 @@ observer         The first peer's node without a learner, and the work on its mo
 order_delivery   Delivers the owner's orders directly, where no observer gossips them.
 order_watcher    Reads new orders from owner commands, and writes the members file.
 own_node         Runs the owner's own node beside the first peer, as a supervised `join`.
-own_part         The owner's part in a run of `train`: it trains here, and waits for the end.
+own_part         The owner's part in a run of `train`: it trains here, and exports at the end.
 owner_files      The invites and orders that owner commands store with the first peer.
 scorer           Lets one scoring child run at a time, the urgent ones first.
 scoring          Scores a model on held-out data and has it answer prompts, in a child process.

@@ -1,10 +1,10 @@
-"""The owner's part in a run of `p2pdiloco train`: it trains here, and waits for the end."""
+"""The owner's part in a run of `p2pdiloco train`: it trains here, and exports at the end."""
 
 import asyncio
 import logging
 import os
 import termios
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +12,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import Start
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
+from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.first_peer.own_node import run_own_node
 from p2pdiloco_daemon.limits.files import load_record
@@ -26,20 +27,29 @@ _STDIN = 0
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class OwnPart:
     """A `Companion` of the first peer. `words` are the options of the node in `directory`."""
 
     directory: Path
     words: Sequence[str]
-    has_ended: bool = False
-    """Whether the run has, so that the first peer or the node holds the final model."""
+    export: Callable[[], Awaitable[None]]
+    stays: bool
 
     async def run(self, peer: FirstPeer, observer: Observer | None) -> None:
-        """Returns when the run has ended. Raises UserError if this machine cannot see that."""
-        if observer is None:
-            await self._train_without_observer(peer)
+        """Returns after the export. Raises UserError if this machine cannot see the run end."""
+        if observer:
+            await self._train_to_the_end(peer, observer)
+        elif not await self._train_without_observer(peer):
             return
+        await self.export()
+        if self.stays:
+            peer.options.say("the page stays up, and late members are served, until Ctrl-C")
+            await asyncio.Event().wait()
+        elif observer:
+            peer.options.say("to see the result on the page again, add --stay")
+
+    async def _train_to_the_end(self, peer: FirstPeer, observer: Observer) -> None:
         async with asyncio.TaskGroup() as tasks:
             training = tasks.create_task(self._train(peer, observer), name="own node")
             asking = tasks.create_task(_start_at_enter(peer, observer), name="Enter")
@@ -47,10 +57,10 @@ class OwnPart:
             asking.cancel()
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAREWELL_S):
+                    await asyncio.sleep(2 * WRITE_PERIOD_S)  # until the members file tells the end
                     await asyncio.wait((training,))
                     await _members_gone(observer)
             training.cancel()
-        self.has_ended = True
 
     async def _train(self, peer: FirstPeer, observer: Observer) -> None:
         def on_loss(words: str) -> None:
@@ -63,13 +73,14 @@ class OwnPart:
         if not observer.shell.node.state.is_ending:
             logger.warning("the run goes on with whoever else is in it, and is exported at its end")
 
-    async def _train_without_observer(self, peer: FirstPeer) -> None:
+    async def _train_without_observer(self, peer: FirstPeer) -> bool:
+        """Returns whether the node has seen the run finish."""
         if problem := await run_own_node(peer, self.directory, self.words):
             raise UserError(
                 f"this machine can neither follow the run nor train in it: {problem}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        self.has_ended = (await asyncio.to_thread(load_record, self.directory)).ended == "finished"
+        return (await asyncio.to_thread(load_record, self.directory)).ended == "finished"
 
 
 async def _start_at_enter(peer: FirstPeer, observer: Observer) -> None:

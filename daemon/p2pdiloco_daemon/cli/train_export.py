@@ -1,0 +1,107 @@
+"""Exports the model at the end of `p2pdiloco train`, once, while the first peer's page is up."""
+
+import asyncio
+import os
+import shlex
+from dataclasses import dataclass, field
+from pathlib import Path
+from time import time
+
+from pydantic import BaseModel
+
+from p2pdiloco.display import printable
+from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of
+from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
+from p2pdiloco_daemon.cli.train_spec import numbered
+from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
+from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
+from p2pdiloco_daemon.system.processes.command import cli_command
+
+
+class _Note(BaseModel, frozen=True):
+    """The last export. It is noted first, since it may outlive a `train` that is killed."""
+
+    path: str
+    merges: tuple[int, int]
+    """The last rollback's number, and the merges in the model."""
+
+
+@dataclass(slots=True, kw_only=True)
+class FinalExport:
+    """The export of the run in `file`, whose first peer has `directory`."""
+
+    file: Path
+    directory: Path
+    out: Path | None
+    exit_code: int | None = None
+    """None until it has ended."""
+    _started_at: float = field(default_factory=time)
+
+    def require_free(self) -> None:
+        """Refuses at the start a place that the export would refuse at the end."""
+        note = read_model(self._note_path, _Note)
+        if self.out and not (note and Path(note.path) == self.out.absolute()):
+            require_free_directory(self.out)
+
+    async def write(self) -> None:
+        words, closing = await asyncio.to_thread(self._prepare)
+        code = await _call(cli_command("export", *words)) if words else 0
+        self.exit_code = 1 if code else 0
+        failed = "the model is not exported, but kept; type the same command again to try anew"
+        absent = await asyncio.to_thread(self._absent) if words else []
+        print(failed if code else closing, *absent, sep="\n", flush=True)
+
+    def _prepare(self) -> tuple[list[str], str]:
+        """Returns the arguments of `export`, unless the model is written, and the last words."""
+        source = newest_peer(run := run_of(self.directory))
+        model, note = standing_of(source, run), read_model(self._note_path, _Note)
+        merges, out = (model.epoch, model.num_merges), self.out
+        is_written = note and note.merges == merges and not _is_free(Path(note.path))
+        if note and is_written and (out is None or note.path == str(out.absolute())):
+            return [], (
+                f"this run had ended before, and its model is in {note.path}\n"
+                "for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
+            )
+        out = next(
+            filter(_is_free, numbered(out or self.file.with_name(f"{self.file.stem}-model")))
+        )
+        with logging_store_errors():
+            write_model(self._note_path, _Note(path=str(out.absolute()), merges=merges))
+        again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
+        closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
+        return [f"--from={source.directory}", "--", str(out)], closing
+
+    def _absent(self) -> list[str]:
+        """Returns a line on the members with merged work that have not been heard this time."""
+        names = [
+            each.invite_name or each.peer[-ID_CHARS:]
+            for each in (read_members(self.directory) or MembersFile()).members
+            if each.tokens_merged and (each.last_seen or 0.0) < self._started_at
+            if each.invite_name != OWNER_INVITE
+        ]
+        line = (
+            f"not seen since this start: {printable(', '.join(names))}. If they trained on "
+            "elsewhere, theirs may be the final model. To fetch it, run `p2pdiloco bootstrap "
+            f"{shlex.quote(str(self.file))}` while one of them runs `join`, and export again"
+        )
+        return [line] if names else []
+
+    @property
+    def _note_path(self) -> Path:
+        return self.directory / FOLDER / "exported.json"
+
+
+async def _call(command: list[str]) -> int:
+    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
+    try:
+        return await child.wait()
+    finally:
+        if child.returncode is None:
+            child.kill()  # the next export removes what it leaves
+            await child.wait()
+
+
+def _is_free(directory: Path) -> bool:
+    return not os.path.lexists(directory) or (directory.is_dir() and not any(directory.iterdir()))
