@@ -107,6 +107,14 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> Non
 
 
 @pytest.mark.exhaustive
+def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        owner = started(stack, tmp_path, "owner", command(tmp_path, "--device", "cuda:99"))
+        assert owner.process.wait(PATIENCE_S) == 2
+    assert "this machine cannot train: --device cuda:99" in owner.words()
+
+
+@pytest.mark.exhaustive
 def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
     words, said = command(tmp_path, "--wait-for", "2", "--epochs", "1"), b""
     keyboard, terminal = pty.openpty()

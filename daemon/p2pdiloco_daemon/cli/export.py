@@ -138,6 +138,8 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         _tell_how_recent(node)
         print(_which_model(exported.averages))
+        if not_final is None:
+            print("the run is finished, so no newer one will come")
     for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
     _tell_how_to_use(arguments, exported.is_state_dict)

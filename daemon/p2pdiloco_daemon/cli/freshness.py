@@ -99,7 +99,8 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
         which = "the final one" if best.is_final else "a newer one"
         advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
     else:
-        advice = _advice(source, own.is_at_end)
+        owners = None if source.is_running else run.peer(Need.FIRST_PEER)
+        advice = _advice(owners or source, own.is_at_end)
     return f"this is not the final model of the run ({own.words}); {advice}"
 
 

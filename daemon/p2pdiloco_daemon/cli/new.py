@@ -173,6 +173,7 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
     quoted = shlex.quote(str(path))
     print(f"next: p2pdiloco bootstrap {quoted}")
+    print(f"or train here too, and export at the end: p2pdiloco train {quoted}")
     print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
     return 0
 

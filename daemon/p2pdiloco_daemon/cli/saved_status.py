@@ -5,7 +5,7 @@ import json
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.freshness import Standing, newest_peer, standing_of
-from p2pdiloco_daemon.cli.local_runs import LocalRun
+from p2pdiloco_daemon.cli.local_runs import LocalRun, Need
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
@@ -21,12 +21,15 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
     if saved.is_final or serves:
         return 0
-    peer = next((each for each in run.peers if each.is_node), saved.peer)
-    if not peer.is_node:
-        raise UserError(f"the first peer in {peer.directory} is not running; start it as before")
+    if first_peer := run.peer(Need.FIRST_PEER):
+        raise UserError(
+            f"the first peer in {first_peer.directory} is not running; start it as before, with "
+            "`p2pdiloco train` or `bootstrap`"
+        )
+    directory = saved.peer.directory
     raise UserError(
-        f"the node in {peer.directory} does not answer; start it with `p2pdiloco join`, or name "
-        "the port of its status page with --port"
+        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or "
+        "name the port of its status page with --port"
     )
 
 

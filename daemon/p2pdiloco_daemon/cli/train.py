@@ -6,19 +6,21 @@
 import argparse
 import os
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.directories import directory_path, node_directory
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.new import add_draft_options
 from p2pdiloco_daemon.cli.train_export import FinalExport
-from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
 from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -89,21 +91,36 @@ def run(arguments: argparse.Namespace) -> int:
     if draft.model.module:
         raise UserError(f"{arguments.file} is a script's run; `p2pdiloco.attach` trains it")
     export = FinalExport(file=arguments.file, directory=arguments.dir, out=arguments.out)
-    export.require_free()
+    export.require_place()
+    if changed := changed_data(arguments.file, draft, arguments.dir):
+        print(
+            f"warning: {changed} has changed since the run began, which keeps the data that it "
+            "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ...",
+            file=sys.stderr,
+        )
+    with suppress(KeyboardInterrupt):
+        _serve(arguments, draft, owner, export)
+    if export.exit_code is None:
+        print("stopped before the export; type the same command again to go on", file=sys.stderr)
+        return 130
+    return export.exit_code
+
+
+def _serve(
+    arguments: argparse.Namespace, draft: RunSpec, owner: Identity, export: FinalExport
+) -> None:
     with bootstrap.opened_run(arguments, draft, owner) as options:
         spec, directory = options.signed.spec, node_directory(options.signed.run_id)
         # imported late: hivemind takes seconds, and a mistake should be told at once
         from p2pdiloco_daemon.first_peer.own_part import OwnPart
 
-        part = OwnPart(directory, _node_words(arguments, spec), export.write, arguments.stay)
+        asked = _asked_of_node(arguments)
+        words = [*asked, *_node_words(arguments, spec)]
+        part = OwnPart(directory, words, export.write, stays=arguments.stay, insists=bool(asked))
         if spec.end_tokens is None:
             print("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         invitees = _invitees(arguments.invite, options)
         bootstrap.serve(replace(options, exports=True, invitees=invitees), part.run)
-    if export.exit_code is None:
-        print("stopped before the export; type the same command again to go on", file=sys.stderr)
-        return 130
-    return export.exit_code
 
 
 def _require_own_names(names: list[str]) -> None:
@@ -123,15 +140,21 @@ def _invitees(names: list[str], options: "FirstPeerOptions") -> tuple[str, ...]:
     return (*names, *unused)[: max(wanted, len(names))]
 
 
-def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
-    """Returns the options of the owner's `join`. The owner agrees to its own code and data."""
+def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
+    """Returns the options for the owner's `join` that were given."""
     _add_node_options(parser := argparse.ArgumentParser(add_help=False))
     names = [name for name in vars(parser.parse_args([])) if name in KEPT]
     words = [*option_words(arguments, names)]
     words += (f"--forget={name.replace('_', '-')}" for name in names if name in arguments.typed)
-    words += ["--forget=all"] if "all" in arguments.forget else []
     words += (f"--{key.replace('_', '-')}={text}" for key, text in given_limits(arguments).items())
-    words.append(f"--listen={arguments.listen}:0")
+    return words
+
+
+def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
+    """Returns its other options. The owner agrees to its own code and data."""
+    words = [f"--listen={arguments.listen}:0", *["--forget=all"] * ("all" in arguments.forget)]
+    if arguments.status_port is not None:  # the usual ports are then somebody else's
+        words.append("--port=0")
     if spec.task_code:
         words.append(f"--allow-code={spec.code_digest}")
     if spec.data.source == "own":

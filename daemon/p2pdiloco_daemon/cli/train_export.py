@@ -5,15 +5,17 @@ import os
 import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import time
 
 from pydantic import BaseModel
 
 from p2pdiloco.display import printable
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of
 from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
-from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
@@ -39,11 +41,19 @@ class FinalExport:
     """None until it has ended."""
     _started_at: float = field(default_factory=time)
 
-    def require_free(self) -> None:
+    def require_place(self) -> None:
         """Refuses at the start a place that the export would refuse at the end."""
         note = read_model(self._note_path, _Note)
         if self.out and not (note and Path(note.path) == self.out.absolute()):
             require_free_directory(self.out)
+        parent = next(filter(os.path.lexists, (self.out or self.file).absolute().parents))
+        try:
+            TemporaryDirectory(dir=parent).cleanup()
+        except OSError as error:
+            raise UserError(
+                f"the model cannot be exported into {parent}: {error.strerror}; name another "
+                "place with --out"
+            ) from error
 
     async def write(self) -> None:
         words, closing = await asyncio.to_thread(self._prepare)
@@ -90,7 +100,7 @@ class FinalExport:
 
     @property
     def _note_path(self) -> Path:
-        return self.directory / FOLDER / "exported.json"
+        return self.directory / EXPORTED_FILE
 
 
 async def _call(command: list[str]) -> int:

@@ -7,7 +7,10 @@ import argparse
 import os
 import re
 import shlex
+import unicodedata
 from collections.abc import Iterator
+from contextlib import suppress
+from glob import glob
 from itertools import count
 from pathlib import Path
 
@@ -15,7 +18,10 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, read_spec_file
+from p2pdiloco_daemon.cli.bootstrap import find_run
 from p2pdiloco_daemon.cli.new import add_draft_options, described_draft, owner_key_path, write_draft
+from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
+from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 
 STEM_CHARS_MAX = 40
 
@@ -93,12 +99,32 @@ def _why_other(path: Path, arguments: argparse.Namespace) -> str | None:
     ]
     if bool(found.adapter) != bool(wanted.adapter):
         changes.append(f"it has {'an' if found.adapter else 'no'} adapter")
-    return f"describes another run ({changes[0]})" if changes else None
+    if changes:
+        return f"describes another run ({'; '.join(changes)})"
+    find_run(run := argparse.Namespace(file=path, dir=arguments.dir))
+    changed = (run.dir / EXPORTED_FILE).exists() and changed_data(path, found, run.dir)
+    return f"was trained to its end before {changed} changed" if changed else None
+
+
+def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
+    """Returns a data file that was written after the run was signed, and is none of `train`'s."""
+    ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
+    with suppress(OSError):  # it is not signed yet, or the data has gone
+        signed_at = (first_peer / SIGNED_SPEC_FILE).stat().st_mtime
+        for name in (*draft.data.paths, *draft.data.eval_paths):
+            found = glob(os.path.expanduser(name), root_dir=file.parent, recursive=True) or [name]
+            for root in (file.parent / os.path.expanduser(each) for each in found):
+                for path in root.rglob("*") if root.is_dir() else [root]:
+                    is_ours = any(map(ours.match, path.relative_to(root).parts))
+                    if path.is_file() and path.stat().st_mtime > signed_at and not is_ours:
+                        return path
+    return None
 
 
 def _stem(arguments: argparse.Namespace) -> str:
     """Names a run after what it learns from."""
     source = next(iter(arguments.data), None) or arguments.prompts or arguments.code or ""
     name = Path(os.path.abspath(os.path.expanduser(source))).name if source else ""
-    words = re.findall("[a-z0-9]+", name.lower().partition(".")[0])
+    plain = unicodedata.normalize("NFKD", name).encode("ascii", "ignore").decode()
+    words = re.findall("[a-z0-9]+", plain.lower().partition(".")[0])
     return "-".join(words)[:STEM_CHARS_MAX].strip("-") or "run"

@@ -7,6 +7,7 @@ DIR/first-peer/relay-invite.key   that of the invite for its relays
 DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve, and the answers to held-out prompts
+DIR/first-peer/exported.json  where `train` has exported the final model
 DIR/first-peer/best.model     the weights with the best score
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
@@ -20,6 +21,7 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 FOLDER = "first-peer"
+EXPORTED_FILE = f"{FOLDER}/exported.json"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 

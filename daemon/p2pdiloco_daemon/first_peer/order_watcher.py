@@ -16,6 +16,7 @@ from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.first_peer.owner_files import (
     DEFAULT_INVITE,
+    OWNER_INVITE,
     RELAY_INVITE,
     InviteEntry,
     is_closed,
@@ -68,7 +69,9 @@ class OrderWatcher:
         ]
         return InvitesListed(
             {PeerId(each.peer): names[each.invite] for each in members if each.invite in names},
-            tuple(each.name for each in usable if each.key not in used),
+            tuple(
+                each.name for each in usable if each.key not in used and each.name != OWNER_INVITE
+            ),
         )
 
     async def _take_orders(self, log: OrderLog) -> None:

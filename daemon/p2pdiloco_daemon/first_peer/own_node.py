@@ -21,7 +21,9 @@ RESTARTS_MAX = 3
 """A node that is killed more often than this probably runs out of memory each time."""
 POLL_S = 0.1
 
-_WORTH_SHOWING = re.compile(r"[\d:]{8} INFO ((?:the status page is at|the learner computes in) .*)")
+_WORTH_SHOWING = re.compile(
+    r"(?:[\d:]{8} INFO )?((?:as at the last start:|the status page is at|the learner computes) .*)"
+)
 
 logger = logging.getLogger(__name__)
 

@@ -35,6 +35,8 @@ class OwnPart:
     words: Sequence[str]
     export: Callable[[], Awaitable[None]]
     stays: bool
+    insists: bool
+    """Whether the owner has said how to train here, so that a node that cannot is an error."""
 
     async def run(self, peer: FirstPeer, observer: Observer | None) -> None:
         """Returns after the export. Raises UserError if this machine cannot see the run end."""
@@ -68,10 +70,14 @@ class OwnPart:
 
         problem = await run_own_node(peer, self.directory, self.words, on_loss)
         on_loss("")
+        if problem and self.insists:
+            raise UserError(f"this machine cannot train: {problem}")
         if problem:
             logger.warning("`train` does not train here: %s", problem)
         if not observer.shell.node.state.is_ending:
-            logger.warning("the run goes on with whoever else is in it, and is exported at its end")
+            logger.warning(
+                "other members can go on, and `train` exports at the end; Ctrl-C stops it"
+            )
 
     async def _train_without_observer(self, peer: FirstPeer) -> bool:
         """Returns whether the node has seen the run finish."""

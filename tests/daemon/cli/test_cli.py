@@ -172,7 +172,7 @@ def test_a_demo_that_is_broken_off_leaves_nothing(
     monkeypatch.setattr(demo, "data_directory", lambda: home)
     monkeypatch.setattr(demo, "run_demo", broken_off)
     monkeypatch.setattr(demo, "running_forkserver", lambda modules: nullcontext())
-    assert main(["demo"]) == 130
+    assert main(["demo", "--port", "0"]) == 130
     assert not list((home / "demo").iterdir())
 
 

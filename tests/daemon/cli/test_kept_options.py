@@ -9,7 +9,7 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import join, kept_options, node_process
+from p2pdiloco_daemon.cli import join, node_process
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
@@ -99,7 +99,7 @@ def test_a_taken_port_fails_only_if_it_was_asked_for(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        for module in (join, kept_options, node_process):
+        for module in (join, node_process):
             monkeypatch.setattr(module, "STATUS_PORT", port)
         start("--forget port")
         assert page_port(node) not in (None, port) and f"port {port} is taken" in caplog.text

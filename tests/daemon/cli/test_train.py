@@ -1,6 +1,7 @@
 """`train` finds its run again, and two runs never share a file, a directory or a port."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
 
 JOB = "--model base --data chats.jsonl"
 
@@ -39,7 +41,7 @@ def test_a_pretrained_model_gets_an_adapter_and_an_end() -> None:
 
 @pytest.mark.parametrize(
     ("data", "file"),
-    [("Meine Gespräche.v2.jsonl", "meine-gespr-che.toml"), ("会话.jsonl", "run.toml")],
+    [("Meine Gespräche.v2.jsonl", "meine-gesprache.toml"), ("会话.jsonl", "run.toml")],
 )
 def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
     assert spec_file("--model base --data", data) == file
@@ -87,6 +89,25 @@ def test_a_persons_own_file_of_that_name_is_left_alone(name: str) -> None:
     assert (spec_file(JOB), Path(name).read_text()) == ("chats-2.toml", "mine")
 
 
+@pytest.mark.parametrize("data", ["more/chats.jsonl", "more", "more/*.jsonl", "."])
+def test_a_finished_run_is_not_taken_for_one_on_data_that_has_changed_since(data: str) -> None:
+    job = f"--model base --data {data} --dir .peer"
+    first = Path(spec_file(job))
+    (note := Path(".peer", EXPORTED_FILE)).parent.mkdir(parents=True)
+    (signed := Path(".peer/run.spec")).touch()
+    later = (signed.stat().st_mtime + 10,) * 2
+    (export := Path(f"{first.stem}-model/config.json")).parent.mkdir()
+    for path in (note, export):
+        path.touch()
+        os.utime(path, later)
+    assert spec_file(job) == first.name
+    os.utime("more/chats.jsonl", later)
+    note.unlink()
+    assert spec_file(job) == first.name, "an unfinished one goes on"
+    note.touch()
+    assert spec_file(job) == f"{first.stem}-2.toml"
+
+
 def test_a_mistake_in_the_edited_file_starts_no_second_run() -> None:
     path = Path(spec_file(JOB))
     path.write_text(path.read_text().replace("learning_rate =", "lerning_rate ="))
@@ -118,3 +139,5 @@ def test_a_place_that_the_export_would_refuse_is_refused_at_the_start(
 ) -> None:
     assert main(["train", *JOB.split(), "--out", "base"]) == 2
     assert "base exists and is not empty" in capsys.readouterr().err
+    assert main(["train", *JOB.split(), "--out", "chats.jsonl/in/model"]) == 2
+    assert "cannot be exported into" in capsys.readouterr().err
