@@ -1,108 +1,135 @@
-"""How many machines are three members worth when they fine-tune with LoRA, at 5 Mbit/s?
+"""How much faster than one tuned machine do four members fine-tune a real model with LoRA?
 
-    python -m benchmarks.finetuning.worth gsm8k-train.jsonl --steps 24 --tokens-per-s 100
+    python -m benchmarks.finetuning.worth gsm8k-train.jsonl alone --time 100 --rate 1e-3
+    python -m benchmarks.finetuning.worth gsm8k-train.jsonl virtual --defaults 0.3
 
-The swarm is that of `benchmarks.worth`, with the settings that `new` writes and an end. The ladder
-is `trl.SFTTrainer` with the same rate and its linear decay, for as many steps as one member has the
-time for, and as three have. It is not tuned further.
+This is the cell lora-4-at-20 of `benchmarks.worth`, with SmolLM2-135M on GSM8K in place of the toy.
+The spec is what `p2pdiloco new` writes, with an end in tokens. A command runs one arm and stores
+it, unless it is stored already:
 
-The defaults are three epochs at the pace of a card, which take two cores about a day.
+    alone     one machine with our inner loop and linear decay; the best try of each --time counts
+    virtual   the swarm on the virtual clock: a step takes 1 s, all five uplinks have 20 Mbit/s, and
+              payloads weigh as much as for an adapter of 21 M values
+
+The speed-up is one machine's time to the swarm's held-out loss, over the time to its final model.
+
+So that a core can run all arms in an hour, a batch is one problem, where a new run has 4, and only
+the 750 shortest problems are used. Of these, 64 are held out.
 """
 
 import argparse
+from collections.abc import Mapping
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
 import torch
 
-from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S
-from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end
-from benchmarks.finetuning.sft_baseline import held_out_loss, sft_trainer
-from benchmarks.harness.reporting import RESULTS, table, write
-from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from benchmarks.worth import worth_of
-from p2pdiloco.data.shards import Shard
-from p2pdiloco.models.fit import Fit
-from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
-from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles
-from p2pdiloco.tasks import open_task
+from benchmarks.convergence.adapter_report import speed_up
+from benchmarks.finetuning.worth_runs import CELL, Job, Workload
+from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
+from p2pdiloco.spec import DEFAULTS, InnerSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
-MEMBERS = ("a", "b", "c")
-UPLINK_MBIT_S = 5.0
-FIT = Fit("float32", 1)
+
+def ladder_of(arms: Mapping[str, Any]) -> dict[int, float]:
+    """Returns one machine's best loss by its time in steps."""
+    tries = sorted((arm["time_in_steps"], arm["loss"]) for arm in arms.values() if _is_alone(arm))
+    return {steps: min(loss for each, loss in tries if each == steps) for steps, _ in tries}
 
 
-def swarm(spec: RunSpec, first: Path, steps: int, tokens_per_s: float) -> dict[str, Any]:
-    """A step takes the time of a batch of the mean length."""
-    files, batch_size = RunFiles.in_directory(first), spec.inner.batch_size
-    examples = list(Shard(files.data / HELD_OUT_SHARD))
-    step_s = batch_size * float(np.mean([len(each.tokens) for each in examples])) / tokens_per_s
-    targets = len(MEMBERS) * steps * batch_size * np.mean([each.num_targets for each in examples])
-    end = {"tokens": round(targets)}
-    spec = RunSpec.model_validate(spec.model_dump(exclude_unset=True) | {"end": end})
-    tasks = {name: open_task(spec, files) for name in MEMBERS}
-    trainers = {name: task.trainer(task.model(), name, "cpu", FIT) for name, task in tasks.items()}
-    nodes = VirtualSwarm(first.parent / "members", spec, genesis_anchors(first, spec))
-    model = trainers[MEMBERS[0]].model
-
-    async def scenario() -> dict[str, Any]:
-        nodes.start(
-            *(Member(n, t, step_s, uplink_mbit_s=UPLINK_MBIT_S) for n, t in trainers.items()),
-            Member(FIRST_PEER, None, uplink_mbit_s=FIRST_PEER_MBIT_S),
-        )
-        facts = await until_the_end(nodes, MEMBERS[0], steps * step_s)
-        set_weights(model, spec, nodes.anchors(MEMBERS[0]))
-        return facts
-
-    facts = nodes.play(scenario) | {"steps": [each.num_steps for each in trainers.values()]}
-    return {"loss": round(held_out_loss(model.eval(), first), 4), **facts}
+def report(stored: Mapping[str, Any]) -> str:
+    return "\n\n".join(part for name, arms in stored.items() for part in _paragraphs(name, arms))
 
 
-def rung(spec: RunSpec, first: Path, steps: int) -> float:
-    trainer = sft_trainer(spec, first, "baseline", steps, FIT, schedule="linear")
-    trainer.train()
-    return round(held_out_loss(trainer.model.eval(), first), 4)
-
-
-def report(found: dict[str, Any]) -> str:
-    run, ladder = found["swarm"], found["ladder"]
-    rows = [(f"SFTTrainer, {k * found['steps']} steps", loss, k) for k, loss in ladder.items()]
-    rows.append((f"the swarm, steps {run['steps']}", run["loss"], f"{worth_of(run, ladder):.1f}"))
-    return (
-        f"{table(('model', 'held-out nats per answer token', 'worth'), rows)}\n\n"
-        f"Members train {found['tokens_per_s']:,.0f} tokens/s. The swarm took "
-        f"{run['time_share']:.2f} times the time of {found['steps']} steps, and made "
-        f"{run['merges']} merges."
+def _paragraphs(workload: str, arms: Mapping[str, Any]) -> list[str]:
+    ladder = ladder_of(arms)
+    swarms = [(name, *_figures(arm, ladder)) for name, arm in arms.items() if not _is_alone(arm)]
+    alone = sorted(
+        (arm["time_in_steps"], arm["rate"], arm["beta1"], _marked(arm, ladder), arm["commit"])
+        for arm in filter(_is_alone, arms.values())
     )
+    return [
+        f"{workload}. Losses are held-out nats per answer token.",
+        table(("swarm", "speed-up", "loss", "time", "merges", "commit"), swarms),
+        table(("one machine's steps", "rate", "beta1", "loss", "commit"), alone),
+    ]
+
+
+def _figures(arm: Mapping[str, Any], ladder: Mapping[int, float]) -> list[object]:
+    cell = replace(CELL, steps=arm["workload"]["steps"])
+    gain = f"**{speed_up(arm, cell, ladder):.2f}**" if len(ladder) > 1 else ""
+    if gain and not min(ladder.values()) <= arm["loss"] <= max(ladder.values()):
+        gain += " (extrapolated)"
+    return [gain, f"{arm['loss']:.4f}", f"{arm['time_share']:.2f}", arm["merges"], arm["commit"]]
+
+
+def _marked(arm: Mapping[str, Any], ladder: Mapping[int, float]) -> str:
+    loss = f"{arm['loss']:.4f}"
+    return f"**{loss}**" if arm["loss"] == ladder[arm["time_in_steps"]] else loss
+
+
+def _is_alone(arm: Mapping[str, Any]) -> bool:
+    return "time_in_steps" in arm
+
+
+def _names(workload: Workload, options: argparse.Namespace) -> tuple[str, str]:
+    """Returns the keys under which the workload and its arm are stored."""
+    group = (
+        f"{Path(workload.model).name}, {workload.problems} problems, {workload.steps} steps each, "
+        f"batch {workload.batch_size}, seed {workload.seed}"
+    )
+    arm = f"for {options.time}" if options.arm == "alone" else f"with {options.defaults}"
+    tuned = [f"{key} {value:g}" for key in ("rate", "beta1") if (value := getattr(options, key))]
+    return group, ", ".join([f"{options.arm} {arm}", *tuned])
+
+
+def _measure(job: Job, options: argparse.Namespace) -> tuple[RunSpec, dict[str, Any]]:
+    betas = options.beta1 and (options.beta1, InnerSpec().betas[1])
+    given = {"inner.learning_rate": options.rate, "inner.betas": betas}
+    settings = {key: value for key, value in given.items() if value}
+    if options.arm == "alone":
+        return job.alone(options.time, settings)
+    return job.virtual(job.swarm_draft(options.defaults, settings))
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("data", type=Path)
+    parser.add_argument("arm", choices=("alone", "virtual"))
+    parser.add_argument("--model", default=CHAT_MODEL)
+    parser.add_argument("--problems", type=int, default=750, help="use so many of the shortest")
+    parser.add_argument("--steps", type=int, default=100, help="of each member")
+    parser.add_argument("--batch-size", type=int, default=1)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--defaults", default=DEFAULTS, help="the swarm's recipe")
+    parser.add_argument("--time", type=int, default=100, help="of one machine, in steps")
+    parser.add_argument("--rate", type=float, help="in place of the spec's learning rate")
+    parser.add_argument("--beta1", type=float, help="in place of the spec's")
+    parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
+    return parser.parse_args()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--steps", type=int, default=1850, help="of each member")
-    parser.add_argument("--tokens-per-s", type=float, default=80_000, help="of each member")
-    arguments = parser.parse_args()
+    options = _arguments()
+    workload = Workload(**{each.name: getattr(options, each.name) for each in fields(Workload)})
+    path, (group, arm) = options.output / "finetune_worth", _names(workload, options)
+    if arm in read_json(path).get(group, {}):
+        print(f"{arm} is stored already\n\n{report(read_json(path))}")
+        return
     quiet_libraries()
     torch.set_num_threads(1)
-    data = DataSpec(source="files", paths=(str(arguments.data),))
-    draft = with_defaults(fine_tuning("worth", CHAT_MODEL, data, AdapterSpec()))
-    found = {"steps": arguments.steps, "tokens_per_s": arguments.tokens_per_s}
+    stamp = {"commit": commit(), "workload": asdict(workload)}
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
-        (first := Path(scratch) / "first").mkdir()
-        spec = build_run(Inputs(draft, Path()), first, is_kept=False).spec
-        found["swarm"] = swarm(spec, first, arguments.steps, arguments.tokens_per_s)
-        print(found, flush=True)
-        found["ladder"] = {k: rung(spec, first, k * arguments.steps) for k in (1, len(MEMBERS))}
-    write(RESULTS / "finetune_worth", found, report(found), {"spec": spec, "options": arguments})
+        spec, result = _measure(Job(workload, options.data, Path(scratch)), options)
+    stored = read_json(path)
+    stored.setdefault(group, {})[arm] = result | stamp
+    spec = spec.model_copy(update={"data": spec.data.model_copy(update={"eval_paths": ()})})
+    write(path, stored, report(stored), {"spec": spec}, f"{group}: {arm}")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,150 @@
+"""The workload of `benchmarks.finetuning.worth`, and its arms that run in one process."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from transformers import AutoTokenizer, PreTrainedModel
+
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, REAL_VALUES, STEP_S
+from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end, with_settings
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.learn.evaluate import total_loss
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.strategies.quorum import timing
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.text import TextTask
+from p2pdiloco_daemon.cli.drafts import pretrained_draft
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+
+CELL = ADAPTER_CELLS["lora-4-at-20"]
+MEMBERS = tuple(f"m{i}" for i in range(len(CELL.speeds)))
+NUM_HELD_OUT = 64
+FIT = Fit("float32", 1)
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What all arms of one comparison share."""
+
+    model: str
+    problems: int
+    """So many of the shortest problems are used, the held-out ones included."""
+    steps: int
+    """Of each member."""
+    batch_size: int
+    seed: int
+
+
+@dataclass
+class Job:
+    """`data` has GSM8K's training set as JSON lines. Files are made in `scratch`."""
+
+    workload: Workload
+    data: Path
+    scratch: Path
+
+    def alone(self, steps: int, settings: Mapping[str, Any]) -> tuple[RunSpec, dict[str, Any]]:
+        spec, directory = self._build("alone", with_settings(self._tree, settings))
+        task = _task(spec, directory)
+        set_weights(model := task.model(), spec, genesis_anchors(directory, spec))
+        trainer = task.trainer(model, MEMBERS[0], "cpu", FIT)
+        for step in range(steps):
+            trainer.steer(decay_at(step, steps), 1)
+            trainer.step()
+        inner = {"rate": spec.inner.learning_rate, "beta1": spec.inner.betas[0]}
+        return spec, {"loss": _loss(task, model), "time_in_steps": steps, **inner}
+
+    def virtual(self, draft: RunSpec) -> tuple[RunSpec, dict[str, Any]]:
+        spec, directory = self._build("first", draft)
+        tasks = {name: _task(spec, directory) for name in MEMBERS}
+        trainers = {n: task.trainer(task.model(), n, "cpu", FIT) for n, task in tasks.items()}
+        nodes = VirtualSwarm(
+            self.scratch / "members", spec, genesis_anchors(directory, spec), spec.seed
+        )
+        nodes.network.payload_scale = scale = payload_scale(spec)
+        uplink, anchors = CELL.uplink_mbit_s, list[Vector]()
+
+        async def scenario() -> dict[str, Any]:
+            nodes.start(
+                *(Member(n, each, STEP_S, uplink_mbit_s=uplink) for n, each in trainers.items()),
+                Member(FIRST_PEER, None, uplink_mbit_s=uplink),
+            )
+            facts = await until_the_end(nodes, MEMBERS[0], self.workload.steps * STEP_S)
+            anchors.extend(each.copy() for each in nodes.anchors(MEMBERS[0]))
+            return facts
+
+        with patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / scale):
+            facts = nodes.play(scenario)
+        steps = [each.num_steps for each in trainers.values()]
+        return spec, {"loss": loss_of(spec, directory, anchors), **facts, "steps": steps}
+
+    def swarm_draft(self, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
+        """Returns a resolved draft that ends after the answer tokens of all members' steps."""
+        facts, workload = self._built("sizes", with_settings(self._tree, {})).data, self.workload
+        assert facts
+        examples = len(MEMBERS) * workload.steps * workload.batch_size
+        end = {"tokens": round(examples * facts.num_targets / facts.num_examples)}
+        return with_settings(self._tree | {"defaults": defaults, "end": end}, settings)
+
+    def _build(self, name: str, draft: RunSpec) -> tuple[RunSpec, Path]:
+        return self._built(name, draft).spec, self.scratch / name
+
+    def _built(self, name: str, draft: RunSpec) -> Built:
+        (self.scratch / name).mkdir()
+        return build_run(Inputs(draft, Path()), self.scratch / name, is_kept=False)
+
+    @cached_property
+    def _tree(self) -> dict[str, Any]:
+        """What `p2pdiloco new` writes, with the workload's batch size and seed."""
+        draft = pretrained_draft("worth", self.workload.model, self._split(), AdapterSpec(), None)
+        tree = draft.model_dump(exclude_unset=True) | {"seed": self.workload.seed}
+        return tree | {"inner": tree["inner"] | {"batch_size": self.workload.batch_size}}
+
+    def _split(self) -> DataSpec:
+        tokenizer = AutoTokenizer.from_pretrained(self.workload.model)
+        lines = self.data.read_text().splitlines()
+        texts = [f"{row['question']}\n{row['answer']}" for row in map(json.loads, lines)]
+        lengths = [len(tokens) for tokens in tokenizer(texts).input_ids]
+        shortest = sorted(range(len(lines)), key=lengths.__getitem__)[: self.workload.problems]
+        rows = [f"{lines[i]}\n" for i in sorted(shortest)]
+        train, held_out = self.scratch / "train.jsonl", self.scratch / "held-out.jsonl"
+        train.write_text("".join(rows[NUM_HELD_OUT:]))
+        held_out.write_text("".join(rows[:NUM_HELD_OUT]))
+        return DataSpec(source="files", paths=(str(train),), eval_paths=(str(held_out),))
+
+
+def payload_scale(spec: RunSpec) -> float:
+    """Returns how many times larger the adapter is for which the links are meant."""
+    assert spec.genesis and spec.adapter
+    return REAL_VALUES / spec.genesis.num_parameters * spec.adapter.rank / AdapterSpec().rank
+
+
+def loss_of(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
+    """Returns the held-out nats per answer token of the run's model with these weights."""
+    task = _task(spec, directory)
+    set_weights(model := task.model(), spec, anchors)
+    return _loss(task, model)
+
+
+def _task(spec: RunSpec, directory: Path) -> TextTask:
+    task = open_task(spec, RunFiles.in_directory(directory))
+    assert isinstance(task, TextTask)
+    return task
+
+
+def _loss(task: TextTask, model: PreTrainedModel) -> float:
+    examples = list(task.held_out)
+    return round(total_loss(model, examples) / sum(each.num_targets for each in examples), 4)
