@@ -54,7 +54,7 @@ FAREWELLS_MAX = 64
 """This bounds the connections that a node opens to announce that it leaves."""
 STOPPED = "the node was stopped before they were merged"
 _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
-_ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged)
+_ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged, events.LoopEnded)
 
 
 class Node:
@@ -238,6 +238,8 @@ class Node:
                 self._learner_started()
             case events.BatchesSeen(tag):
                 state.batches_tag = tag
+            case events.LoopEnded():
+                state.at_loop_end = state.ledger.totals()
             case events.RecordsFailed():
                 strategy.fetcher.records_failed(event)
             case events.CatchUpFailed():

@@ -52,7 +52,8 @@ class Allowance:
         if node.learner_alive and limit != self._limit:
             self._limit = limit
             node.do(LimitLearner(limit))
-        was_resting, node.is_resting = node.is_resting, left == 0 and not node.is_ending
+        is_done = left == 0 or node.at_loop_end is not None
+        was_resting, node.is_resting = node.is_resting, is_done and not node.is_ending
         if node.is_resting or was_resting:
             node.stepped_at = node.now
         return node.is_resting != was_resting

@@ -62,6 +62,11 @@ class BatchesSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class LoopEnded:
+    """An attached script takes no more steps, and stays until its last ones are merged."""
+
+
+@dataclass(frozen=True, slots=True)
 class MachineMeasured:
     """The machine's load was measured. `served` is None unless a local server reports to us."""
 
@@ -384,7 +389,9 @@ class LeaveAsked:
     """The owner stops this node."""
 
 
-LearnerEvent = StepsDone | BatchesSeen | LearnerStarted | LearnerStopped | FragmentInstalled
+LearnerEvent = (
+    StepsDone | BatchesSeen | LoopEnded | LearnerStarted | LearnerStopped | FragmentInstalled
+)
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed

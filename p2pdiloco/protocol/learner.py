@@ -77,7 +77,7 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
 
 def mark_stopped(node: CoreState, reason: str) -> None:
     node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
-    node.batches_tag = 0
+    node.batches_tag, node.at_loop_end = 0, None
     node.note(f"the learner stopped: {reason}")
 
 

@@ -32,7 +32,7 @@ def _shows_life(node: CoreState, event: events.Event) -> bool:
     """Whether an event shows progress. At the end of the run a learner only answers."""
     if isinstance(event, events.FragmentInstalled | events.ContributionPrepared):
         return node.is_ending
-    return isinstance(event, events.StepsDone | events.LearnerStarted)
+    return isinstance(event, events.StepsDone | events.LearnerStarted | events.LoopEnded)
 
 
 def _stands_still(node: CoreState) -> bool:

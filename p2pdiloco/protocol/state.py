@@ -19,7 +19,7 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
+from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger, Totals
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record, Signer
 from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Membership
 from p2pdiloco.protocol.mixing_plan import GossipPlan
@@ -213,7 +213,9 @@ class CoreState:
     awaited: str = ""
     """A sentence on who is waited for. These two are kept by `common_start.py`."""
     is_resting: bool = False
-    """Whether the learner has used its `Allowance`, and waits for a merge."""
+    """Whether the learner has used its `Allowance` or ended its loop, and waits for a merge."""
+    at_loop_end: Totals | None = None
+    """The ledger after an attached script's last step, until that script has left."""
     ending_since: float | None = None
     """When this node stopped its learner for the end of the run."""
     is_drained: bool = False

@@ -170,7 +170,7 @@ class Heartbeat:
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is checking lone work. Its heads are those that it has checked."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender has trained its share of the run. Earlier releases ignore it."""
+    """Whether the sender has trained its share, or ended its loop. Earlier releases ignore it."""
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False

@@ -1,6 +1,8 @@
 """Scripts as people write them train together through real daemons."""
 
+import copy
 import signal
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -83,11 +85,12 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
         with pytest.raises(p2pdiloco.UserError, match=r"embed\.weight: the run has the shape"):
             attach(wrong, torch.optim.SGD(wrong.parameters()), directory=first_node.directory)
 
-        short = Script(first_node, seed=1)
-        torch.testing.assert_close(short.model.state_dict(), Model(seed=0).state_dict())
-        short.step()
-        short.swarm.close()
-        assert "the run lacks some of what it has learnt" in short.said[-1]
+        failing = Script(first_node, seed=1)
+        torch.testing.assert_close(failing.model.state_dict(), Model(seed=0).state_dict())
+        failing.step()
+        with pytest.raises(KeyboardInterrupt), closing(failing.swarm):
+            raise KeyboardInterrupt
+        assert "the run lacks some of what it has learnt" in failing.said[-1]
 
         first = Script(first_node, seed=1)
         train_until("merges", lambda: min(late_node.versions() or [0]) >= 15, first.step)
@@ -123,6 +126,37 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
             for name, tensor in exported.state_dict().items():
                 is_same = torch.equal(tensor, script.model.state_dict()[name])
                 assert is_same or name.endswith("num_batches_tracked"), name
+
+
+def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
+    tmp_path: Path,
+) -> None:
+    torch.manual_seed(0)
+    model, best, said = nn.Linear(4, 1), nn.Linear(4, 1), list[str]()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    p2pdiloco.new_run(model, tmp_path / "run.toml")
+
+    def take_three_steps() -> None:
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.ones(1, 4)).sum().backward()
+            optimizer.step()
+
+    with running(tmp_path) as run:
+        options = {"invite": run.first_peer.invite, "directory": tmp_path / "node"}
+        with attach(model, optimizer, say=said.append, **options):
+            take_three_steps()
+            trained = copy.deepcopy(model)
+        assert "for the last steps to be merged" in said[-1]
+
+        with attach(model, optimizer, say=said.append, **options):
+            take_three_steps()
+            model.load_state_dict(best.state_dict())
+        assert "the run does not get them" in said[-2] and "the last 3 of its 3 steps" in said[-1]
+        torch.testing.assert_close(model.state_dict(), best.state_dict(), rtol=0, atol=0)
+        export_checkpoint(tmp_path / "boot", tmp_path / "export")
+    exported = load_file(tmp_path / "export" / "model.safetensors")
+    torch.testing.assert_close(exported, dict(trained.state_dict()), rtol=0, atol=0.03 / 127)
 
 
 @pytest.mark.exhaustive

@@ -47,6 +47,6 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
-        """Leaves without touching the model, which may be an earlier, better checkpoint by now."""
+        """Leaves after an early stop. An earlier, better checkpoint in the model stays there."""
         if self.swarm:
-            self.swarm.close(linger=False)
+            self.swarm.close()

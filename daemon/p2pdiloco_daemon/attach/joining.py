@@ -1,6 +1,6 @@
 """Joins a run and loads its weights.
 
-This is the only place where `attach` waits.
+This is the only place where `attach` waits before the loop has ended.
 """
 
 import sys

@@ -18,8 +18,8 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 EXPECTED_INSTALL_SHARE = 0.01
 """The share of its step time for which a slow script waits for an announced install."""
 
-LINGER_S, SILENCE_S = 5.0, 1.0
-"""A leaving script serves the rounds of its last steps this long, unless none comes for so long."""
+ANSWER_S, LOOK_S = 5.0, 0.1
+"""A leaving script gives its node this long to say how long to wait, and checks so often."""
 
 FIRST_STEP_S = 0.1
 """The time assumed for a first step after a pause, as in a later cell of a notebook."""
@@ -36,6 +36,8 @@ class Leader:
         self.is_finished = False
         self.is_held = False
         """Whether the script waits for the common start of its run."""
+        self.has_loop_ended = False
+        """Whether the steps that are counted next are the last."""
         self.batches_tag = 0
         self._tensors = tensors
         self._link = link
@@ -105,21 +107,19 @@ class Leader:
         return steps_s / num_steps
 
     def linger(self) -> None:
-        """Offers the last steps to rounds that are due, and takes in their merges."""
-        now = time.monotonic()
-        deadline, quiet_at, before = now + LINGER_S, now + SILENCE_S, None
-        while (session := self._session) and any(session.local.steps):
-            if (now := time.monotonic()) > min(deadline, quiet_at):
+        """Serves the node until the last steps are merged, or for as long as it says. Set
+        `has_loop_ended` first."""
+        began = time.monotonic()
+        while self._num_steps and self.has_model and (session := self._session):
+            if time.monotonic() >= began + session.linger.timeout_s:
                 return
-            self.wait(SILENCE_S / 10)
-            if before != session.local.steps:
-                before, quiet_at = list(session.local.steps), now + SILENCE_S
+            self.wait(LOOK_S)
 
     def tell_unmerged(self, num_uncounted: int) -> None:
         """Reports unmerged steps on leaving. `num_uncounted` are those since the last
         `after_steps`."""
         total = self._num_steps + num_uncounted
-        pending = max(self._session.local.steps) if self._session else 0
+        pending = self._session.num_pending if self._session else 0
         if num := min(total, pending + self._num_unmerged + num_uncounted):
             self._say(
                 f"the script leaves before the last {num} of its {total} steps were merged, so the "
@@ -146,6 +146,8 @@ class Leader:
                 self._reattach()
             return
         try:
+            if self.has_loop_ended:
+                self._session.end_loop()
             self._session.serve(expected_s)
         except EOFError:
             self._num_unmerged += max(self._session.local.steps)
@@ -192,6 +194,8 @@ class _Session:
         self._say = say
         self._was_steered = False
         self._batches_tag = 0
+        self._num_last_steps: int | None = None
+        self.linger = messages.Linger(ANSWER_S)
         self.connection = attachment.connection
         self.control = LearnerSocket(attachment.connection)
         self.local = LocalFragments(tensors)
@@ -203,6 +207,17 @@ class _Session:
     def counts_steps(self) -> bool:
         """Whether steps count now. A script cannot be paused, but its steps can be left out."""
         return self.server.has_model and not self.server.is_paused
+
+    @property
+    def num_pending(self) -> int:
+        """The steps that are not known to be merged."""
+        awaited = 0 if self.linger.is_merged else self._num_last_steps or 0
+        return max(awaited, *self.local.steps)
+
+    def end_loop(self) -> None:
+        if self._num_last_steps is None:
+            self._num_last_steps = max(self.local.steps)
+            self.control.post(messages.LoopEnded())
 
     def tell_batches(self, tag: int) -> None:
         if tag != self._batches_tag:
@@ -222,6 +237,12 @@ class _Session:
     def _on_command(self, command: messages.TrainingCommand) -> None:
         if isinstance(command, messages.Advise):
             self._say(command.text)
+        elif isinstance(command, messages.Linger):
+            self.linger = command
+            if seconds := command.timeout_s:
+                self._say(
+                    f"waiting up to {seconds:.0f} s for the last steps to be merged (Ctrl-C skips)"
+                )
         elif isinstance(command, messages.SetPeaks):
             self._say("the owner has amended the learning rates; this script keeps its own")
         elif isinstance(command, messages.Steer) and not self._was_steered:

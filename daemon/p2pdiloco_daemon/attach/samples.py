@@ -3,7 +3,7 @@
 Its version counter would not, since writes through `.data` leave that as it is.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -12,6 +12,32 @@ from p2pdiloco.models.fragment_tensors import local_shard
 from p2pdiloco.models.module_file import digest_of
 
 SAMPLE_VALUES = 64
+
+
+class LastWeights:
+    """Tells whether trained tensors were written to since `note`. It has the version counters of
+    all, and samples of a few."""
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._tensors = [each for each in tensors if each.requires_grad]
+        self._sampled = few_of(self._tensors)
+        self.note()
+
+    def note(self) -> None:
+        self._versions = [each._version for each in self._tensors]
+        self._samples = [sample_of(each) for each in self._sampled]
+
+    def have_changed(self) -> bool:
+        pairs = zip(self._samples, map(sample_of, self._sampled), strict=True)
+        are_same = all(torch.equal(before.cpu(), now.cpu()) for before, now in pairs)
+        return not are_same or self._versions != [each._version for each in self._tensors]
+
+
+def few_of(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """The first, the middle and the last one; of the matrices, if there are any."""
+    tensors = [each for each in tensors if each.ndim > 1] or tensors
+    places = {0, len(tensors) // 2, len(tensors) - 1} if tensors else ()
+    return [tensors[place] for place in sorted(places)]
 
 
 def sample_of(tensor: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ from functools import partial
 from torch import Tensor
 
 from p2pdiloco.models.fragment_tensors import is_sharded
-from p2pdiloco_daemon.attach.samples import sample_of
+from p2pdiloco_daemon.attach.samples import few_of, sample_of
 
 PASSES_MIN = 32
 """A step may have this many backward passes on changing weights, as in a line search."""
@@ -42,10 +42,7 @@ class StrayChanges:
         self, tensors: Iterable[Tensor], on_updates: Callable[[], None], on_jump: Callable[[], None]
     ) -> None:
         trained = [each for each in tensors if each.requires_grad and not is_sharded(each)]
-        trained = [each for each in trained if each.ndim > 1] or trained
-        places = sorted({0, len(trained) // 2, len(trained) - 1}) if trained else []
-        chosen = [trained[place] for place in places]
-        self._probes = [_Probe(each, sample_of(each), each._version) for each in chosen]
+        self._probes = [_Probe(each, sample_of(each), each._version) for each in few_of(trained)]
         self._unsaid = {"updates": on_updates, "jump": on_jump}
         self._hooks = [
             probe.parameter.register_post_accumulate_grad_hook(partial(self._after_pass, probe))  # type: ignore[no-untyped-call]

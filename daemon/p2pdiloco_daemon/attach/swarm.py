@@ -10,6 +10,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import TracebackType
@@ -28,7 +29,7 @@ from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.joining import AttachRequest, Membership
 from p2pdiloco_daemon.attach.optimizer_steps import OptimizerSteps, optimizers_in
-from p2pdiloco_daemon.attach.samples import fingerprints
+from p2pdiloco_daemon.attach.samples import LastWeights, fingerprints
 from p2pdiloco_daemon.attach.step_tokens import StepTokens
 from p2pdiloco_daemon.attach.stray_changes import StrayChanges
 from p2pdiloco_daemon.attach.unmerged import Unmerged
@@ -59,7 +60,7 @@ def attach(
 ) -> "Swarm":
     """Gives the model a run's weights, and from then on merges it after the optimizer's steps.
 
-    It waits for those first weights and for the run's start, and never for the network again.
+    It waits for those first weights and for the run's start, and then not until the loop ends.
     Under torch.distributed every rank calls it, and together they are one learner.
 
     Args:
@@ -142,6 +143,7 @@ class Swarm:
         except BaseException:
             self.close(linger=False)
             raise
+        self._last_weights = LastWeights(self._membership.state.values())
         self._tokens = StepTokens(model)
         self._tokens_max = self._membership.spec.step_tokens_max
         self._removals.append(self._tokens.stop)
@@ -188,17 +190,20 @@ class Swarm:
 
     def close(self, *, linger: bool = True) -> None:
         """Leaves the run, and stops the daemons that `attach` has started. With `linger` it first
-        takes part, for at most five seconds, in the merges that its last steps have made due."""
+        waits for the merge of the last steps, usually for seconds and at most ten minutes, unless
+        an exception is being handled or the weights have changed since those steps."""
         if self not in _OPEN:
             return
         self._unhook()
         try:
-            if linger and not self.finished:
+            if linger and not (self.finished or sys.exception()):
                 reshard(self._model)
                 self._group.lead(self._linger)
-            self._tell_what_is_lost()
         finally:
-            self._membership.leave()
+            try:
+                self._tell_what_is_lost()
+            finally:
+                self._membership.leave()
 
     def __enter__(self) -> Self:
         return self
@@ -256,8 +261,8 @@ class Swarm:
             return
         if self._steps.ends_step(optimizer) and not self._is_stepped_by_hand:
             self._count_step()
-        elif self._strays:
-            self._strays.note_step()
+        else:
+            self._note_step()
 
     def _count_step(self) -> None:
         self._num_steps += 1
@@ -272,6 +277,10 @@ class Swarm:
             self._serve_after = self._group.lead(self._serve)
             self.finished = not self._serve_after
             self._num_steps = self._num_tokens = 0
+        self._note_step()
+
+    def _note_step(self) -> None:
+        self._last_weights.note()
         if self._strays:
             self._strays.note_step()
 
@@ -305,11 +314,19 @@ class Swarm:
             self._unmerged.look()
 
     def _linger(self) -> None:
-        assert self._membership.leader
+        leader = self._membership.leader
+        assert leader
+        if self._has_stepped and self._last_weights.have_changed():
+            self._tell(
+                "the weights have changed since the last step, as by load_state_dict, so the model "
+                "keeps them and the run does not get them; call close() before such a change"
+            )
+            return
+        leader.has_loop_ended = True
         if self._num_steps:
             self._serve()
             self._num_steps = self._num_tokens = 0
-        self._membership.leader.linger()
+        leader.linger()
 
     def _tell_what_is_lost(self) -> None:
         leader = self._membership.leader
@@ -342,7 +359,8 @@ class Swarm:
         try:
             if leader and not (has_failed or self.finished or self._membership.is_sharded):
                 leader.go_on_with(self._membership.tensors)
-                self._linger()
+                with suppress(KeyboardInterrupt):
+                    self._linger()
         finally:
             self.close(linger=False)
 

@@ -1,6 +1,6 @@
 """The learner process, and the daemon's side of it.
 
-advice           Warnings to an attached script whose steps are wasted.
+advice           Tells an attached script when its steps are wasted, and when it may leave.
 attached         The daemon's handle on a learner that is an attached script.
 control          The learner's end of the control socket, which never blocks a step.
 delivery         Weights that the daemon streams into shared memory without a copy.

@@ -1,16 +1,21 @@
-"""Warnings to an attached script whose steps are wasted.
+"""Tells an attached script when its steps are wasted, and when it may leave.
 
-Each is given once.
+Each warning is given once.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 
+from p2pdiloco.node import JOIN_PATIENCE_S
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_daemon.learner.messages import Linger
 
 WINDOW_S, WINDOW_PERIODS = 60.0, 4
 """The ledger is judged over the longer of these, since a single round may fail."""
+
+CHECK_S, LINGER_MAX_S = 60.0, 600.0
+"""A script gives its last steps one such window, and the first peer time to check lone work."""
 
 
 class ScriptAdvice:
@@ -20,6 +25,41 @@ class ScriptAdvice:
         self._node = node
         self._said: set[str] = set()
         self._since, self._before = node.now, node.ledger.totals()
+        self._attached_at, self._linger_s = node.now, 0.0
+        self._last_versions: list[int] = []
+        """The versions at which the script had no more pending steps."""
+
+    def linger(self) -> Linger | None:
+        """Returns None until the loop has ended. As in any round, a part of the work in flight may
+        be lost, so the last steps count as merged if most of them are."""
+        node = self._node
+        if (before := node.at_loop_end) is None:
+            return None
+        is_pending = any(node.ledger.pending)
+        if not (is_pending or self._last_versions):
+            self._last_versions = [register.version for register in node.registers]
+        if (is_pending and node.lacks_quorum) or self._is_passed_on():
+            after = node.ledger.totals()
+            is_most = 2 * (after.merged - before.merged) >= before.pending
+            return Linger(0.0, is_most and not after.pending)
+        self._linger_s = self._linger_s or min(LINGER_MAX_S, self._window_s() + CHECK_S)
+        return Linger(self._linger_s)
+
+    def _is_passed_on(self) -> bool:
+        """Whether the merges would outlast this node: the first peer has them, or without one
+        another member. In gossip the first peer lags."""
+        node, versions = self._node, self._last_versions
+        heard = [h for _, h in node.membership.recent_heartbeats(node.now)]
+        first_peers = [h for h in heard if h.is_observer and not node.config.gossip]
+        keepers = first_peers or [h for h in heard if h.ready]
+        have = (all(h.heads[p].version >= v for p, v in enumerate(versions)) for h in keepers)
+        is_alone = not keepers and node.now > self._attached_at + JOIN_PATIENCE_S
+        return bool(versions) and (any(have) or is_alone)
+
+    def _window_s(self) -> float:
+        node = self._node
+        period_s = node.times.inner_steps * (node.plan.pace_s if node.plan else node.swarm_step_s())
+        return max(WINDOW_S, WINDOW_PERIODS * max(period_s, node.step_s))
 
     def news(self) -> list[str]:
         found = {kind: text for kind, text in self._findings() if kind not in self._said}
@@ -35,8 +75,7 @@ class ScriptAdvice:
             yield "named", f"the others leave this script's steps out: {accusation.reason}"
         if node.stands_still or node.is_ending or not node.step_s:
             self._since, self._before = node.now, node.ledger.totals()
-        period_s = node.times.inner_steps * (node.plan.pace_s if node.plan else node.swarm_step_s())
-        if node.now - self._since > max(WINDOW_S, WINDOW_PERIODS * max(period_s, node.step_s)):
+        if node.now - self._since > self._window_s():
             totals = node.ledger.totals()
             yield from self._judge(totals)
             self._since, self._before = node.now, totals

@@ -19,7 +19,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
 from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
-from p2pdiloco_daemon.learner.messages import Advise, Command, Message, Stop
+from p2pdiloco_daemon.learner.messages import Advise, Command, Limit, LoopEnded, Message, Stop
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import Connection
@@ -34,9 +34,7 @@ KEPT_BYTES_MAX = 1 << 30
 script several times as long as the copy."""
 
 LOOK_S = 0.2
-"""The interval between checks of the backlog and of the run's end."""
-
-ADVICE_PERIOD_S = 1.0
+"""The interval between checks of the backlog, of the run's end, and for advice."""
 
 logger = logging.getLogger(__name__)
 
@@ -161,10 +159,18 @@ class AttachedLearner(Learner):
             return f"the script sent garbage: {error}"
         return "the script has left"
 
+    async def _deliver(self, child: Connection[Command], message: Message) -> None:
+        if isinstance(message, LoopEnded):
+            self._set_eager(False)
+            child.send(Limit(0))  # so that no request waits for a step
+        await super()._deliver(child, message)
+
     async def _advise(self, script: Connection[Command]) -> None:
-        advice, awaited = ScriptAdvice(self._node), ""
+        advice, awaited, linger = ScriptAdvice(self._node), "", None
         while True:
-            await asyncio.sleep(ADVICE_PERIOD_S)
+            await asyncio.sleep(LOOK_S)
+            if linger != (linger := advice.linger()) and linger:
+                script.send(linger)
             if awaited != (awaited := self._node.awaited) and awaited:
                 script.send(Advise(awaited))
             for text in advice.news():

@@ -43,6 +43,7 @@ from p2pdiloco_daemon.learner.messages import (
     Install,
     Installed,
     Limit,
+    LoopEnded,
     Message,
     Ready,
     ReleaseSnapshot,
@@ -86,6 +87,7 @@ __all__ = [
     "Learner",
     "LearnerEvent",
     "LearnerOptions",
+    "LoopEnded",
     "Ready",
     "Remarked",
     "RoundLeft",
@@ -159,6 +161,7 @@ LearnerEvent = (
     Ready
     | StepsDone
     | BatchesSeen
+    | LoopEnded
     | Installed
     | RoundLeft
     | Blended

@@ -141,7 +141,7 @@ class LearnerProcess:
                 self._has_incoming_model = True
             case messages.Learn():
                 self._receive_share(command)
-            case messages.Advise():
+            case messages.Advise() | messages.Linger():
                 raise ChannelError("advice is for an attached script, not for a learner process")
             case _:
                 assert_never(command)

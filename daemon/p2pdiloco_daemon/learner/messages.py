@@ -211,7 +211,17 @@ class Advise:
     text: str
 
 
-TrainingCommand = SetProgress | SetPeaks | Steer | Deal | Evaluate | ScoreIncoming | Learn | Advise
+@dataclass(frozen=True, slots=True)
+class Linger:
+    """How long after `LoopEnded` the script should stay; 0 once there is nothing to wait for."""
+
+    timeout_s: float
+    is_merged: bool = False
+
+
+TrainingCommand = (
+    SetProgress | SetPeaks | Steer | Deal | Evaluate | ScoreIncoming | Learn | Advise | Linger
+)
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -444,10 +454,16 @@ class BatchesSeen:
     tag: int
 
 
+@dataclass(frozen=True, slots=True)
+class LoopEnded:
+    """An attached script takes no more steps; answered by `Linger`."""
+
+
 Message = (
     Ready
     | StepsDone
     | BatchesSeen
+    | LoopEnded
     | Installed
     | RoundEnded
     | Blended

@@ -192,7 +192,7 @@ class QuorumState(CoreState):
             return False
         update_s = self.steering.batch_factor * self.step_s
         is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * update_s)
-        return is_stalled or self.step_s > self.plan.slow_step_s
+        return is_stalled or bool(self.at_loop_end) or self.step_s > self.plan.slow_step_s
 
     def share_to_keep(self, register: QuorumRegister) -> float:
         """Learners mostly learn the same, so keeping a whole missed period would count it twice.
@@ -386,7 +386,7 @@ class QuorumState(CoreState):
 
     def _is_due_for_end(self, register: QuorumRegister, ready: Heard) -> bool:
         """Whether the rest of the period would be trained at no rate, or not at all."""
-        if self.has_reached_end(register):
+        if self.end_tokens and self.has_reached_end(register):
             return False
         resting = [h for _, h in ready if h.is_resting]
         if not (self._is_at_end() or self.is_resting or resting):
@@ -396,7 +396,10 @@ class QuorumState(CoreState):
             return True
         speeds = [self.tokens_per_s, *(h.tokens_per_s for _, h in ready)]
         idle = self.is_resting * self.tokens_per_s + sum(h.tokens_per_s for h in resting)
-        return any(steps) and 2 * idle >= sum(speeds)
+        stepping = self.learners(register, [(m, h) for m, h in ready if not h.is_resting])
+        opens = self.window(register).opens
+        are_done = all(num >= opens for num, _ in stepping[self.is_resting :])  # ours comes first
+        return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
         """The median learner is done with its share: those behind it get as long again."""

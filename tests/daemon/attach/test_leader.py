@@ -13,7 +13,7 @@ from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment
-from p2pdiloco_daemon.learner.messages import Advise, Command, Install, Steer
+from p2pdiloco_daemon.learner.messages import Advise, Command, Install, Linger, Steer
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
@@ -57,6 +57,30 @@ def test_a_leaving_script_is_told_how_many_steps_were_not_merged(script: Attache
     script.leader.tell_unmerged(2)
     (line,) = script.said
     assert "the last 5 of its 25 steps" in line
+
+
+@pytest.mark.parametrize("is_merged", [True, False])
+def test_a_script_leaves_at_its_nodes_word_on_the_last_steps(
+    script: Attached, is_merged: bool
+) -> None:
+    script.receive(Install(0, 0, 1))
+    script.leader.has_loop_ended = True
+    script.leader.after_steps(7, 10, 0.0, 0.0)
+    script.receive(Linger(600.0))
+    assert "waiting up to 600 s for the last steps" in script.said.pop()
+    script.node.sendall(pack(Install(0, 1, 2)) + pack(Linger(0.0, is_merged)))
+    script.leader.linger()
+    script.leader.tell_unmerged(0)
+    assert ["the last 7 of its 7 steps" in line for line in script.said] == [True] * (not is_merged)
+
+
+def test_a_node_that_hangs_does_not_hold_its_script(script: Attached) -> None:
+    script.receive(Install(0, 0, 1), Linger(0.01))
+    script.leader.has_loop_ended = True
+    script.leader.after_steps(7, 10, 0.0, 0.0)
+    script.leader.linger()
+    script.leader.tell_unmerged(0)
+    assert "the last 7 of its 7 steps" in script.said[-1]
 
 
 def test_a_pause_is_no_slow_step_unless_the_next_takes_as_long(script: Attached) -> None:

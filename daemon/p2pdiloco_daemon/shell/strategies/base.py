@@ -59,6 +59,8 @@ class StrategyHandlers(ABC):
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
             case learners.BatchesSeen(tag):
                 post(events.BatchesSeen(tag))
+            case learners.LoopEnded():
+                post(events.LoopEnded())
             case learners.Idle() | learners.ShareQueued():
                 self._speed = self._speed or RolloutSpeed(_now())
             case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):
