@@ -2,6 +2,7 @@
 
     python -m benchmarks.finetuning.worth gsm8k-train.jsonl alone --time 100 --rate 1e-3
     python -m benchmarks.finetuning.worth gsm8k-train.jsonl virtual --defaults 0.3
+    python -m benchmarks.finetuning.worth gsm8k-train.jsonl daemons
 
 This is the cell lora-4-at-20 of `benchmarks.worth`, with SmolLM2-135M on GSM8K in place of the toy.
 The spec is what `p2pdiloco new` writes, with an end in tokens. A command runs one arm and stores
@@ -10,6 +11,8 @@ it, unless it is stored already:
     alone     one machine with our inner loop and linear decay; the best try of each --time counts
     virtual   the swarm on the virtual clock: a step takes 1 s, all five uplinks have 20 Mbit/s, and
               payloads weigh as much as for an adapter of 21 M values
+    daemons   real daemons in network namespaces, which needs root and two idle cores: a step takes
+              --step-s, and the uplinks carry as many bits for each adapter value and step
 
 The speed-up is one machine's time to the swarm's held-out loss, over the time to its final model.
 
@@ -27,7 +30,8 @@ from typing import Any
 import torch
 
 from benchmarks.convergence.adapter_report import speed_up
-from benchmarks.finetuning.worth_runs import CELL, Job, Workload
+from benchmarks.finetuning.worth_daemons import run_daemons, uplink_mbit_s
+from benchmarks.finetuning.worth_runs import CELL, MEMBERS, Job, Workload
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.spec import DEFAULTS, InnerSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -51,9 +55,16 @@ def _paragraphs(workload: str, arms: Mapping[str, Any]) -> list[str]:
         (arm["time_in_steps"], arm["rate"], arm["beta1"], _marked(arm, ladder), arm["commit"])
         for arm in filter(_is_alone, arms.values())
     )
+    paces = [
+        f"In {name}, a step was given {arm['step_s']:g} s and an uplink {arm['uplink_mbit_s']:g} "
+        f"Mbit/s. The learners reached {arm['pace_kept']:.0%} of that pace."
+        for name, arm in arms.items()
+        if "pace_kept" in arm
+    ]
     return [
         f"{workload}. Losses are held-out nats per answer token.",
         table(("swarm", "speed-up", "loss", "time", "merges", "commit"), swarms),
+        *paces,
         table(("one machine's steps", "rate", "beta1", "loss", "commit"), alone),
     ]
 
@@ -92,7 +103,11 @@ def _measure(job: Job, options: argparse.Namespace) -> tuple[RunSpec, dict[str, 
     settings = {key: value for key, value in given.items() if value}
     if options.arm == "alone":
         return job.alone(options.time, settings)
-    return job.virtual(job.swarm_draft(options.defaults, settings))
+    if options.arm == "virtual":
+        return job.virtual(job.swarm_draft(options.defaults, settings))
+    draft = job.swarm_draft(options.defaults, settings | {"sync.wait_for": len(MEMBERS)})
+    uplink = uplink_mbit_s(job.without_end.spec, options.step_s)
+    return run_daemons(draft, options.steps, options.step_s, uplink, options.keep)
 
 
 def _arguments() -> argparse.Namespace:
@@ -100,7 +115,7 @@ def _arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("data", type=Path)
-    parser.add_argument("arm", choices=("alone", "virtual"))
+    parser.add_argument("arm", choices=("alone", "virtual", "daemons"))
     parser.add_argument("--model", default=CHAT_MODEL)
     parser.add_argument("--problems", type=int, default=750, help="use so many of the shortest")
     parser.add_argument("--steps", type=int, default=100, help="of each member")
@@ -110,6 +125,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--time", type=int, default=100, help="of one machine, in steps")
     parser.add_argument("--rate", type=float, help="in place of the spec's learning rate")
     parser.add_argument("--beta1", type=float, help="in place of the spec's")
+    parser.add_argument("--step-s", type=float, default=4.0, help="the pace of real learners")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the daemons' logs")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     return parser.parse_args()
 

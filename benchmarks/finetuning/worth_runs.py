@@ -57,7 +57,8 @@ class Job:
     scratch: Path
 
     def alone(self, steps: int, settings: Mapping[str, Any]) -> tuple[RunSpec, dict[str, Any]]:
-        spec, directory = self._build("alone", with_settings(self._tree, settings))
+        directory = self.scratch / "alone"
+        spec = _build(with_settings(self._tree, settings), directory).spec
         task = _task(spec, directory)
         set_weights(model := task.model(), spec, genesis_anchors(directory, spec))
         trainer = task.trainer(model, MEMBERS[0], "cpu", FIT)
@@ -68,7 +69,7 @@ class Job:
         return spec, {"loss": _loss(task, model), "time_in_steps": steps, **inner}
 
     def virtual(self, draft: RunSpec) -> tuple[RunSpec, dict[str, Any]]:
-        spec, directory = self._build("first", draft)
+        spec = _build(draft, directory := self.scratch / "first").spec
         tasks = {name: _task(spec, directory) for name in MEMBERS}
         trainers = {n: task.trainer(task.model(), n, "cpu", FIT) for n, task in tasks.items()}
         nodes = VirtualSwarm(
@@ -93,18 +94,16 @@ class Job:
 
     def swarm_draft(self, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
         """Returns a resolved draft that ends after the answer tokens of all members' steps."""
-        facts, workload = self._built("sizes", with_settings(self._tree, {})).data, self.workload
+        facts, workload = self.without_end.data, self.workload
         assert facts
         examples = len(MEMBERS) * workload.steps * workload.batch_size
         end = {"tokens": round(examples * facts.num_targets / facts.num_examples)}
         return with_settings(self._tree | {"defaults": defaults, "end": end}, settings)
 
-    def _build(self, name: str, draft: RunSpec) -> tuple[RunSpec, Path]:
-        return self._built(name, draft).spec, self.scratch / name
-
-    def _built(self, name: str, draft: RunSpec) -> Built:
-        (self.scratch / name).mkdir()
-        return build_run(Inputs(draft, Path()), self.scratch / name, is_kept=False)
+    @cached_property
+    def without_end(self) -> Built:
+        """A run that tells the sizes of the data and the adapter."""
+        return _build(with_settings(self._tree, {}), self.scratch / "sizes")
 
     @cached_property
     def _tree(self) -> dict[str, Any]:
@@ -137,6 +136,11 @@ def loss_of(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
     task = _task(spec, directory)
     set_weights(model := task.model(), spec, anchors)
     return _loss(task, model)
+
+
+def _build(draft: RunSpec, directory: Path) -> Built:
+    directory.mkdir()
+    return build_run(Inputs(draft, Path()), directory, is_kept=False)
 
 
 def _task(spec: RunSpec, directory: Path) -> TextTask:
