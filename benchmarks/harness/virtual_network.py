@@ -35,6 +35,8 @@ HTTP_BYTES = 90
 SEGMENT_BYTES, PACKET_HEADER_BYTES = 1448, 66
 GOODPUT = SEGMENT_BYTES / (SEGMENT_BYTES + PACKET_HEADER_BYTES)
 TURN_S = 0.05
+FRAMING_BYTES = 29
+"""The header of a payload, and the length and zstd header of its first piece."""
 
 
 class Content(Protocol):
@@ -111,7 +113,8 @@ class VirtualNetwork:
         await asyncio.sleep(self.latency_s)
 
     def weight_of(self, payload: Sized) -> int:
-        return round(len(payload) * self.payload_scale)
+        """A payload's framing does not grow with the model."""
+        return len(payload) + round(max(0, len(payload) - FRAMING_BYTES) * (self.payload_scale - 1))
 
     async def _carry(self, sender: str, receiver: str, num_bytes: int) -> None:
         if self.relay is None or self.relay in (sender, receiver):

@@ -30,9 +30,11 @@ from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.credentials import NEVER, Credential
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 from p2pdiloco_bootstrap.membership.certificate import make_certificate, make_grant
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
 from p2pdiloco_daemon.node.assembly import handlers_of
@@ -263,13 +265,8 @@ class VirtualSwarm:
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
         node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
-        if (payloads := node.state.config.adaptive) and (scale := self.network.payload_scale) != 1:
-            weighed = replace(
-                payloads,
-                num_values=round(scale * payloads.num_values),
-                num_embedding_values=round(scale * payloads.num_embedding_values),
-            )
-            node.state.config = replace(node.state.config, adaptive=weighed)
+        if self.network.payload_scale != 1:
+            _weigh_payloads(node, self.network)
         node.state.rng.seed(identity.peer_id)
         rate = member.uplink_mbit_s * 1e6 / 8
         node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6
@@ -289,3 +286,23 @@ class VirtualSwarm:
         while True:
             await asyncio.sleep(SAVE_PERIOD_S)
             shell.save()
+
+
+def _weigh_payloads(node: Node, network: VirtualNetwork) -> None:
+    """Lets the node plan its rounds, and pass its merges on, for the size that the links carry."""
+    payloads, scale = node.state.config.adaptive, network.payload_scale
+    assert payloads and isinstance(node.strategy, QuorumStrategy)
+    weighed = replace(
+        payloads,
+        num_values=round(scale * payloads.num_values),
+        num_embedding_values=round(scale * payloads.num_embedding_values),
+    )
+    node.state.config = replace(node.state.config, adaptive=weighed)
+    announcer = node.strategy.synchronizer.announcer
+    copy_s = announcer._copy_s
+
+    def weighed_copy_s(record: Record, sender: PeerId) -> float:
+        num_bytes = network.weight_of(range(record.payload_bytes))
+        return copy_s(cast(Record, SimpleNamespace(payload_bytes=num_bytes)), sender)
+
+    vars(announcer)["_copy_s"] = weighed_copy_s
