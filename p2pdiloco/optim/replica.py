@@ -96,11 +96,12 @@ class Replica:
         error_lookahead: float = 0.0,
         is_robust: bool = False,
         autoscales: bool = False,
+        trend_decay: float = 0.0,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, as of layers that the data does not reach or of rollouts with equal
         rewards. Without it such a fragment never merges, and the run cannot end."""
-        assert stores_momentum or outer_momentum == 0
+        assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
         self.is_sparse = wire == "sparse"
@@ -117,6 +118,7 @@ class Replica:
         self._error_lookahead = error_lookahead
         self._error_decay = error_decay
         self._autoscales = autoscales
+        self._trend_decay = trend_decay
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
@@ -159,7 +161,8 @@ class Replica:
 
     def lookahead_after(self, parts: Sequence[Contributor]) -> float:
         """The share of its error buffer that a contributor to this merge keeps in its weights."""
-        return self._error_lookahead * scaling.lookahead_factor(self.members_of(parts))
+        factor = scaling.lookahead_factor(self.members_of(parts), self._trend_decay > 0)
+        return self._error_lookahead * factor
 
     def _rule_of(self, fragment: int) -> MergeRule:
         return "mean" if self.fragments[fragment].holds_buffers else self._merge_rule
@@ -360,7 +363,9 @@ class Replica:
             parts = descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
-        step = OuterStep.usual(rate, 0.0) if is_mean else self._outer_step(period_steps, rate)
+        step = (
+            OuterStep.usual(rate, 0.0) if is_mean else self._outer_step(period_steps, rate, members)
+        )
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
@@ -371,8 +376,11 @@ class Replica:
             new_anchor[:], new_momentum[:] = stepped
         return make_state(fragment, version, anchor, momentum)
 
-    def _outer_step(self, period_steps: int | None, rate: float) -> OuterStep:
+    def _outer_step(self, period_steps: int | None, rate: float, members: float) -> OuterStep:
         momentum = self._outer_momentum
+        if decay := self._trend_decay:
+            share = scaling.trend_gain(members) / scaling.outer_factor(members)
+            return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:
             return OuterStep.usual(rate, momentum)
         assert period_steps is not None, "in a paced run every merge has its period"
@@ -453,6 +461,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         error_lookahead=spec.sync.error_lookahead,
         is_robust=spec.security.robust,
         autoscales=spec.autoscales,
+        trend_decay=spec.outer.trend_decay,
     )
 
 

@@ -39,6 +39,9 @@ LINK_SHARE_SPARE = 0.05
 """It sends denser ones as long as they take less than this."""
 SPARE_PERIOD_S = 5.0
 """A longer period brings no more room for that, since denser payloads would lengthen it further."""
+DENSITY_FILLED = 1 / 16
+"""Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
+slow merge lengthens the period, whose denser payloads make the next merge slower still."""
 EMBEDDING_FACTOR_MAX = 8.0
 GRACE_MARGIN_S = 3.0
 """This covers a repeated invitation. Only a silent member makes a round wait for so long."""
@@ -63,6 +66,9 @@ class Payloads:
     """The size of fragment 0, if that holds only the embeddings."""
     largest_share: float = 1.0
     """The share of the values that the largest fragment has."""
+    dense_bytes: int = 0
+    """Their size in a dense codec."""
+    rules: schedule.Rules = "0.3"
 
     def density_of(self, fragment: int, density: float) -> float:
         """A small embedding is sent denser, up to a quarter of the model's values sent. Nearly all
@@ -155,8 +161,13 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         period_reason = "fixed, because the run paces its merges"
     else:
         bounds = _full_bounds(budget, measured) if budget else _bounds(payloads, measured, pace_s)
+        if payloads.rules != "0.3" and payloads.dense_bytes and measured.uplinks:
+            bounds.append(_dense_bound(least, payloads, measured))
         period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
+    if budget and payloads.rules != "0.3":
+        filled_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured))
+        budget_s = min(budget_s, max(least_s, filled_s))
     density: float | None
     if budget and measured.own_uplink:
         density, density_reason = _full_density(budget, measured, budget_s)
@@ -217,12 +228,17 @@ def _slowest_awaited(measured: Measurements) -> float:
 def _budget(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget | None:
     if not (measured.scale and payloads.density and measured.uplinks):
         return None
+    return _budget_of(least, payloads, measured)
+
+
+def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget:
+    scale = measured.scale
     return LinkBudget(
         num_values=payloads.num_values,
         largest_share=payloads.largest_share,
         num_fragments=least.num_fragments,
-        num_members=measured.scale.num_members,
-        has_spreader=measured.scale.has_spreader,
+        num_members=scale.num_members if scale else len(measured.steps_s),
+        has_spreader=scale.has_spreader if scale else False,
     )
 
 
@@ -261,6 +277,13 @@ def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[t
         reason = f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"
         bounds.append((min(upload_s, max(sparsest_s, PERIOD_LONG_S)), reason))
     return bounds
+
+
+def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
+    """A member cannot thin a dense payload, so the slowest uplink counts."""
+    uplink, size = _slowest_awaited(measured), payloads.dense_bytes
+    period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
+    return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"
 
 
 def _density(

@@ -40,6 +40,10 @@ class LinkBudget:
         """The shortest period into which payloads of this density fit."""
         ours = sparse_bytes(self.num_values, density)
         merge = sparse_bytes(self.num_values, merge_density(density, self.num_members))
+        return self.period_for(ours, merge, uplink)
+
+    def period_for(self, ours: float, merge: float, uplink: float) -> float:
+        """The shortest period into which a contribution and a merge of so many bytes fit."""
         # Without a spreader everybody passes on one copy, and the holders double with each.
         passed_on, in_turn = 1.0, math.log2(self.num_members + 1)
         if self.has_spreader:

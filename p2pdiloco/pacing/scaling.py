@@ -44,9 +44,19 @@ def outer_factor(members: float) -> float:
     return fourth * math.sqrt(math.sqrt(fourth))
 
 
-def lookahead_factor(members: float) -> float:
-    """The factor on the share of its unsent work that a learner keeps in its weights."""
-    return 1 / math.sqrt(members)
+def trend_gain(members: float) -> float:
+    """The multiple of the merges' moving mean that the outer step adds, in a run that keeps one.
+
+    A longer step would overshoot in the steep directions, which a learner settles within a period.
+    The mean holds only the flat ones, in which merge after merge goes the same way.
+    """
+    return math.sqrt(members) - 1
+
+
+def lookahead_factor(members: float, has_trend: bool = False) -> float:
+    """The factor on the share of its unsent work that a learner keeps in its weights. With a
+    trend, that work will move the model further once it is sent."""
+    return keep_factor(members) if has_trend else 1 / math.sqrt(members)
 
 
 def keep_factor(members: float) -> float:

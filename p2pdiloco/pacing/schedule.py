@@ -14,10 +14,16 @@ policy; and since the offset follows from the records of the lineage, all nodes 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Literal, NamedTuple, TypeAlias
+
+Rules: TypeAlias = Literal["0.3", "0.4"]
+"""A signed run keeps timing its rounds as the release did that made it."""
 
 FLOOR_SHARE = 0.5
 """Launches may come twice as fast as H steps / P, to catch up after a pause, not faster."""
+FLOOR_SHARE_FULL = 0.85
+"""The same where payloads fill the links, since the rules of 0.4. Two rounds that begin in one step
+delay each other, and then stay together."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,9 +122,11 @@ def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> 
     return asking > DEFERRING_SHARE * len(steps) and not has_median_done(steps, window.closes)
 
 
-def launch_floor_s(times: SyncTimes, step_s: float, num_owned: int) -> float:
+def launch_floor_s(
+    times: SyncTimes, step_s: float, num_owned: int, share: float = FLOOR_SHARE
+) -> float:
     """Least time between two launches of a synchronizer that owns `num_owned` of the fragments."""
-    return FLOOR_SHARE * times.inner_steps * step_s / max(1, num_owned)
+    return share * times.inner_steps * step_s / max(1, num_owned)
 
 
 GRACE_UNKNOWN_S = 1.0

@@ -13,7 +13,7 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
-from p2pdiloco.pacing.schedule import Clocks, SyncTimes
+from p2pdiloco.pacing.schedule import Clocks, Rules, SyncTimes
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.credentials import Credential
@@ -114,6 +114,10 @@ class NodeConfig:
     """This node's own. A run that counts by invite needs it."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
+
+    @property
+    def rules(self) -> Rules:
+        return self.adaptive.rules if self.adaptive else "0.3"
 
     @property
     def is_thrifty(self) -> bool:

@@ -37,7 +37,7 @@ PROTOCOL_VERSION_MAX = 8
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
 version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
-version 8 has a common start."""
+version 8 has a common start, a trend in the outer step, and the rules of 0.4."""
 THRIFTY_PROTOCOL_VERSION = 6
 """From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024

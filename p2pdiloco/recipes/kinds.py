@@ -1,4 +1,4 @@
-"""The recipes of `defaults = "0.3"`: one function for each kind of run.
+"""The recipes of `defaults = "0.4"` and "0.3": one function for each kind of run.
 
 A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
 its base and overrides keys.
@@ -16,7 +16,16 @@ NEW_MODEL_STEPS = 3
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
-    """Chooses by model, adapter, task, rl, sync.strategy and sync.pacing, and by no other key."""
+    """Chooses by defaults, model, adapter, task, rl, sync.strategy and sync.pacing, and by no other
+    key."""
+    recipe = _recipe_of_0_3(draft)
+    if draft.defaults in (None, "0.3") or not draft.overlaps_merges:
+        return recipe
+    is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
+    return recipe | {"sync.rules": "0.4"} | (scaled_adapter() if is_scaled_adapter else {})
+
+
+def _recipe_of_0_3(draft: RunSpec) -> Recipe:
     if draft.rl:
         return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
     base, is_new = _quorum_recipe(draft), draft.model.checkpoint is None
@@ -107,9 +116,21 @@ def full_fine_tuning() -> Recipe:
 
 
 def lora_fine_tuning() -> Recipe:
-    """An adapter is small enough to be sent whole."""
+    """Sends the adapter whole; but see `scaled_adapter`."""
     rate = fine_tuning_rate(None, has_adapter=True)
     return full_fine_tuning() | {"inner.learning_rate": rate, "sync.wire": "int8"}
+
+
+def scaled_adapter() -> Recipe:
+    """Since 0.4, an adapter is merged thin and often. The outer step follows the trend, so the
+    inner momentum is shorter, and does not go on along a way that a merge has already covered."""
+    return {
+        "inner.betas": (0.7, 0.95),
+        "outer.trend_decay": 0.85,
+        "sync.wire": "sparse",
+        "sync.inner_steps": 4,
+        "sync.num_fragments": 4,
+    }
 
 
 def vision() -> Recipe:

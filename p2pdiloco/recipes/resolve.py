@@ -17,6 +17,7 @@ _TABLES = ("inner", "outer", "sync", "rl", "security")
 _ONLY_WITH = {
     "inner.muon_learning_rate": ("inner.optimizer", "muon"),
     "inner.muon_momentum": ("inner.optimizer", "muon"),
+    "outer.trend_decay": ("outer.momentum", 0.0),
     "sync.error_decay": ("sync.wire", "sparse"),
     "sync.error_lookahead": ("sync.wire", "sparse"),
 }

@@ -57,3 +57,12 @@ class OuterSpec(Section):
     """The factor on the merged outer gradient."""
     momentum: Share = 0.3
     """0 merges by plain steps."""
+    trend_decay: Share = added(0.0)
+    """With inner.autoscale, in place of momentum: the decay of a moving mean of the merges, of
+    which each step adds the more, the more members there are. 0 keeps no such mean."""
+
+    @model_validator(mode="after")
+    def _one_momentum(self, info: ValidationInfo) -> Self:
+        if self.trend_decay and self.momentum and self.is_final(info, "momentum"):
+            raise ValueError(f"trend_decay needs momentum = 0, got {self.momentum}")
+        return self

@@ -21,10 +21,10 @@ from p2pdiloco.spec.section import Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.traits import TRAITS, TaskTraits
 
-DEFAULTS = "0.3"
+DEFAULTS = "0.4"
 """The value of the key `defaults` in a new draft."""
 
-KNOWN_DEFAULTS = ("0.2", DEFAULTS)
+KNOWN_DEFAULTS = ("0.2", "0.3", DEFAULTS)
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
@@ -49,7 +49,8 @@ INVITES_PROTOCOL_VERSION = 7
 """The same for a run that counts its members by invite."""
 
 COMMON_START_PROTOCOL_VERSION = 8
-"""The same for a run whose members wait for each other before their first step."""
+"""The same for a run whose members wait for each other before their first step, or that has a
+trend or the rules of 0.4."""
 
 
 class RunSpec(Section):
@@ -58,9 +59,9 @@ class RunSpec(Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
-    """The release whose recipe fills in the keys that a draft leaves out: "0.3", or "0.2" for what
-    0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often differs
-    from 0.2.0. It is not part of the signed spec."""
+    """The release whose recipe fills in the keys that a draft leaves out: "0.4", "0.3", or "0.2"
+    for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
+    differs from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
@@ -271,6 +272,11 @@ class RunSpec(Section):
         return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
 
     @property
+    def needs_protocol_8(self) -> bool:
+        """Whether the draft uses something that release 0.3.0 does not have."""
+        return bool(self.sync.wait_for or self.outer.trend_decay) or self.sync.rules != "0.3"
+
+    @property
     def can_autoscale(self) -> bool:
         """Whether the periods are free to follow the links, and the learners are ours to steer."""
         sync = self.sync
@@ -280,6 +286,12 @@ class RunSpec(Section):
     def autoscales(self) -> bool:
         """Whether `inner.autoscale` is set and has an effect."""
         return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
+
+    @property
+    def has_forecast(self) -> bool:
+        """Whether the run is of the kind to which the forecast of a speed-up was fitted."""
+        is_thin = self.sync.wire == "sparse" and self.sync.rules != "0.3"
+        return self.autoscales and is_thin and self.adapter is not None
 
     @property
     def rolls_out_exactly(self) -> bool:
@@ -296,13 +308,14 @@ class RunSpec(Section):
     @property
     def stores_momentum(self) -> bool:
         """Whether states have an outer momentum. Before protocol 3 all do, used or not."""
-        return self.outer.momentum > 0 or self.sync.gossips or not self.needs_protocol_3
+        has_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
+        return has_momentum or self.sync.gossips or not self.needs_protocol_3
 
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
         has_rules = self.security != SecuritySpec() or self.end != EndSpec()
-        return has_rules or self.steers_learners or self.sync.wait_for > 0
+        return has_rules or self.steers_learners or self.needs_protocol_8
 
     @property
     def end_tokens(self) -> int | None:
@@ -324,7 +337,7 @@ class RunSpec(Section):
             version = STEERING_PROTOCOL_VERSION
         if self.security.by_invite:
             version = INVITES_PROTOCOL_VERSION
-        if self.sync.wait_for:
+        if self.needs_protocol_8:
             version = COMMON_START_PROTOCOL_VERSION
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)

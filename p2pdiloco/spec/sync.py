@@ -5,6 +5,7 @@ from typing import Literal, Self
 from pydantic import Field, ValidationInfo, model_validator
 
 from p2pdiloco import registry
+from p2pdiloco.pacing.schedule import Rules
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import Section, added
 
@@ -23,6 +24,9 @@ class SyncSpec(Section):
     adaptive: bool = added(False)
     """Except in rl and diloco: H, tau, the grace window and the density follow the measured links
     and step times. inner_steps and overlap_steps are then minimums."""
+    rules: Rules = added("0.3")
+    """For quorum with adaptive: the release whose rules time the rounds.
+    With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)

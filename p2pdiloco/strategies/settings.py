@@ -1,5 +1,6 @@
 """Derives the core's settings for rounds from a run's spec."""
 
+from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.schedule import SyncTimes
@@ -27,4 +28,8 @@ def payloads_of(spec: RunSpec) -> Payloads:
         density=density,
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
         largest_share=max(p.size for p in fragments) / sum(p.size for p in fragments),
+        dense_bytes=0
+        if density
+        else sum(expected_bytes(p.size, spec.sync.wire) for p in fragments),
+        rules=spec.sync.rules,
     )

@@ -9,16 +9,20 @@ If there is a spreader, the synchronizer tells only that peer, which then tells 
 others. The synchronizer tells those whose heartbeats still lack the merge after a while.
 """
 
+import hashlib
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.membership import weight
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 COPY_SHORT_S = 0.25
 """A copy that takes less is sent sooner than another member could apply it and pass it on."""
+COPIES_AT_ONCE = 4
+"""Since the rules of 0.4, more copies than this must be shorter in proportion."""
 COPY_WAIT_MAX_S = 8.0
 """This bounds the delay that a wrong measurement of an uplink can cause."""
 SPREAD_S = 3.0
@@ -100,7 +104,7 @@ class Announcer:
     def _tell(self, record: Record, source: PeerId) -> None:
         node, is_ours = self.node, source == self.node.me
         is_small = node.membership.tells_all(node.now)
-        in_turns = is_small and self._copy_s(record, record.synchronizer) > COPY_SHORT_S
+        in_turns = is_small and self._copy_s(record, record.synchronizer) > self._short_copy_s()
         if is_small and not (is_ours or in_turns):
             return
         audience = node.membership.audience(node.now, node.rng)
@@ -112,8 +116,32 @@ class Announcer:
         # The synchronizer begins with the fastest member, and the others at the opposite end.
         untold = [peer for peer in untold if node.is_alive(peer)]
         untold.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=not is_ours)
+        if node.config.rules != "0.3":
+            first = [peer for peer in self._children(record) if peer in untold]
+            untold = [peer for peer in untold if peer not in first] + first[::-1]
         if untold:
             self._under_way[record.fragment] = _Announcement(record, untold, node.now)
+
+    def _short_copy_s(self) -> float:
+        node = self.node
+        crowding = len(node.membership.alive(node.now)) / COPIES_AT_ONCE
+        return COPY_SHORT_S / (1.0 if node.config.rules == "0.3" else max(1.0, crowding))
+
+    def _children(self, record: Record) -> list[PeerId]:
+        """Returns whom we serve in a binomial tree, so that no two holders tell the same member.
+        Fast uplinks are near its root, and contributors get the merge before onlookers."""
+        node = self.node
+
+        def rank(peer: PeerId) -> tuple[bool, float, bool, bytes]:
+            speed = weight(mb_s) if (mb_s := node.uplink_of(peer) / 1e6) else 0.0
+            lot = hashlib.sha256(f"{peer}/{record.digest}".encode()).digest()
+            return peer != record.synchronizer, -speed, not record.tokens_of(peer), lot
+
+        alive = (member.peer for member in node.membership.alive(node.now))
+        order = sorted({record.synchronizer, node.me, *alive}, key=rank)
+        place = order.index(node.me)
+        places = (place + (1 << k) for k in range(place.bit_length(), len(order).bit_length()))
+        return [order[each] for each in places if each < len(order)]
 
     def poll(self) -> None:
         node = self.node

@@ -86,8 +86,12 @@ class AdaptiveTiming(FixedTiming):
         node = self.node
         if not node.plan:
             return super().launch_spacing(num_owned)
-        launched_at, floor_s = super().launch_spacing(node.times.num_fragments)
-        return max(launched_at, node.launch_seen_at), floor_s
+        is_full = node.config.autoscales and node.config.rules != "0.3"
+        share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
+        floor_s = schedule.launch_floor_s(
+            node.times, node.pace_s(), node.times.num_fragments, share
+        )
+        return max(self.launched_at, node.launch_seen_at), floor_s
 
     def has_two_stages(self) -> bool:
         node = self.node

@@ -88,3 +88,32 @@ def test_contributions_fit_the_link(mbit, sync_s, num_members, has_spreader) -> 
 def test_any_claim_of_speed_gives_a_bounded_batch(claim: float) -> None:
     chosen = plan(steps_s=(0.05, claim), run_s=claim)
     assert 1 <= chosen.batch_factor <= scaling.BATCH_FACTOR_MAX
+
+
+def adapter_plan(mbit: list[float], sync_s: float = 0.0, scales: bool = True, **keys) -> RoundPlan:
+    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, rules="0.4", density=1 / 32)
+    uplinks, scale = [each * MBIT for each in mbit], replace(CARD, has_spreader=False, own_step_s=1)
+    measured = Measurements(
+        steps_s=[1.0] * 4,
+        uplinks=uplinks,
+        own_uplink=uplinks[0],
+        sync_s=sync_s,
+        scale=scale if scales else None,
+    )
+    return plan_rounds(LEAST, replace(payloads, **keys), measured)
+
+
+@given(st.lists(st.floats(5, 20), min_size=4, max_size=4), st.booleans())
+def test_a_dense_contribution_and_merge_fit_into_every_uplink(mbit: list[float], scales) -> None:
+    size = 21 * 10**6
+    chosen = adapter_plan(mbit, scales=scales, density=None, dense_bytes=size)
+    assert chosen.period_s * min(mbit) * MBIT > 2 * size and "uplink" in chosen.period_reason
+
+
+def test_a_run_of_0_3_plans_its_dense_rounds_as_before() -> None:
+    assert adapter_plan([5] * 4, density=None, dense_bytes=21 * 10**6, rules="0.3").period_s == 6
+
+
+def test_a_slow_merge_does_not_bring_payloads_that_would_slow_it_further() -> None:
+    assert adapter_plan([5] * 4).density < adapter_plan([5] * 4, sync_s=30).density <= 1 / 16
+    assert adapter_plan([100] * 4, sync_s=30).density == DENSITY_MAX

@@ -8,7 +8,7 @@ import tomlkit
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
-from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import DEFAULTS, GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.spec.toml import differences, parse_spec
 
@@ -47,6 +47,7 @@ OTHER_VALUES: Keys = {
     "sync.merge": ["mean", "rda", "senders"],
     "sync.mix_wire": ["int8", "sparse"],
     "sync.mix": ["ring"],
+    "sync.rules": ["0.3", "0.4"],
     "sync.mix2_tensors": ["ends"],
     "end.tokens": [1000],
     "end.epochs": [2.0],
@@ -55,6 +56,7 @@ FORCED = {
     "security.members_only": {"security.by_invite"},
     "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
+    "outer.momentum": {"outer.trend_decay"},
     "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
     "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
     "sync.num_fragments": {"sync.inner_steps"},
@@ -64,7 +66,7 @@ FORCED = {
 """The parameters of an optimizer or codec come and go with it, and the period's keys must fit."""
 
 
-def draft(keys: Keys, defaults: object = "0.3") -> RunSpec:
+def draft(keys: Keys, defaults: object = DEFAULTS) -> RunSpec:
     keys = {"name": "run"} | ({"defaults": defaults} if defaults else {}) | keys
     lines = (f"{key} = {tomlkit.item(value).as_string()}" for key, value in keys.items())
     return parse_spec("\n".join(lines), "run.toml")
@@ -109,6 +111,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
                 tried |= changed & {key}
     tunable = {key for key in before if key.startswith(("inner.", "outer.", "sync."))}
     of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
+    tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
 
 
@@ -140,9 +143,9 @@ def test_keys_that_cannot_fit_are_refused() -> None:
         with_defaults(draft({"sync.inner_steps": 1}))
 
 
-@pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.3, True])
+@pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.3", in quotes'):
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.4", in quotes'):
         draft({}, defaults)
 
 

@@ -1,0 +1,85 @@
+"""Real shells with the rounds and the outer step that a new adapter gets."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP, distance, drifting_swarm, member
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
+
+NEW = with_defaults(
+    RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
+)
+NO_TREND = NEW.outer.model_copy(update={"trend_decay": 0.0})
+
+
+def swarm_of(directory: Path, sync: dict[str, Any] | None = None, **tables: Any) -> VirtualSwarm:
+    tables = {"inner": NEW.inner, "outer": NEW.outer, "security": NEW.security} | tables
+    return drifting_swarm(directory, dict(NEW.sync) | {"num_fragments": 2} | (sync or {}), **tables)
+
+
+def members_of(swarm: VirtualSwarm, num: int, mbit_s: float = 1.0) -> list[Member]:
+    return [replace(member(swarm, f"m{i}"), uplink_mbit_s=mbit_s) for i in range(num)]
+
+
+def after(seconds: float, swarm: VirtualSwarm, num: int) -> tuple[float, np.ndarray]:
+    async def scenario() -> tuple[float, np.ndarray]:
+        swarm.start(*members_of(swarm, num))
+        await swarm.train(seconds)
+        await swarm.settle()
+        return distance(swarm, "m0"), np.concatenate(swarm.anchors("m0"))
+
+    return swarm.play(scenario)
+
+
+def test_the_trend_takes_a_swarm_further_where_merges_agree(tmp_path: Path) -> None:
+    with_trend, _ = after(25, swarm_of(tmp_path / "a"), 4)
+    without, _ = after(25, swarm_of(tmp_path / "b", outer=NO_TREND), 4)
+    assert with_trend < 0.85 * without
+
+
+def test_the_trend_leaves_a_member_that_is_alone_as_it_was(tmp_path: Path) -> None:
+    left, with_trend = after(15, swarm_of(tmp_path / "a"), 1)
+    _, without = after(15, swarm_of(tmp_path / "b", outer=NO_TREND), 1)
+    assert left < 0.95 and np.array_equal(with_trend, without)
+
+
+def test_a_restarted_member_and_a_late_one_follow_the_trend_to_the_bit(tmp_path: Path) -> None:
+    swarm = swarm_of(tmp_path)
+    *first, late = members_of(swarm, 4)
+
+    async def scenario() -> None:
+        swarm.start(*first)
+        await swarm.train(10)
+        await swarm.kill("m0")
+        await swarm.train(5)
+        swarm.start(replace(member(swarm, "m0"), uplink_mbit_s=1.0), late)
+        await swarm.train(20)
+        await swarm.settle()
+        assert min(swarm.versions()) > 8 and len(set(map(swarm.digests, swarm.shells))) == 1
+        assert not any(map(swarm.named_by, swarm.shells))
+
+    swarm.play(scenario)
+
+
+@pytest.mark.parametrize(("rules", "is_dense"), [("0.3", True), ("0.4", False)])
+def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(
+    tmp_path: Path, rules: str, is_dense: bool
+) -> None:
+    swarm = swarm_of(tmp_path, {"rules": rules}, end=EndSpec(tokens=2 * 24 * TOKENS_PER_STEP))
+
+    async def scenario() -> set[bool]:
+        swarm.start(*members_of(swarm, 2, mbit_s=0.25))
+        async with asyncio.timeout(90):
+            while not (swarm.shells and all(s.finished.is_set() for s in swarm.shells.values())):
+                await swarm.train(1)
+        return {r.chain.head.density == DENSE for r in swarm.nodes["m0"].node.state.registers}
+
+    assert swarm.play(scenario) == {is_dense}
