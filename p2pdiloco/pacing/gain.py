@@ -3,6 +3,9 @@
 That depends on how often it exchanges each value. In `benchmarks.worth`, four equal members barely
 beat one machine in a run with 46 merges, in which an uplink could carry 125 bits per trained
 parameter. The limits below lie under that, and are rough: no shorter run was measured.
+
+For an adapter under the rules of 0.4 there is a forecast of the speed-up instead, which was fitted
+to the fine-tuning cells of that benchmark.
 """
 
 import math
@@ -13,6 +16,14 @@ MERGES_MIN = 20
 DOMINANT_SHARE = 0.5
 """A member with more of the throughput than this leaves the swarm little to gain, and so little to
 lose. Both limits rise in proportion to its share, to at most twice their value."""
+MEMBERS_EXPONENT = 2 / 3
+"""On free links, n members learn about n to this power times as fast as one."""
+TURNOVERS_HALF = 12.0
+"""They get half of that gain in a run that merges each value this many times."""
+END_PERIODS = 2.0
+"""The end of a run takes this many periods."""
+GAIN_MIN = 0.1
+"""A smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
 """A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
 STEADY_S = 30.0
@@ -32,6 +43,18 @@ class GainEstimate:
     """The median member's uplink in bytes per second, if it is known."""
     fastest_share: float
     """The fastest member's share of the throughput."""
+    merge_density: float | None = None
+    """The share of the values that a merge carries, in a run for which the forecast holds."""
+
+    @property
+    def speed_up(self) -> float | None:
+        """The fastest member's time to the swarm's loss, over the swarm's time."""
+        if not (self.merge_density and self.num_merges):
+            return None
+        turnovers = self.num_merges * self.merge_density
+        gain = math.pow(self.fastest_share, -MEMBERS_EXPONENT) - 1
+        worth = 1 + gain * turnovers / (turnovers + TURNOVERS_HALF)
+        return worth / (1 + END_PERIODS / self.num_merges)
 
     @property
     def bits_per_parameter(self) -> float | None:
@@ -42,9 +65,11 @@ class GainEstimate:
 
     @property
     def margin(self) -> float:
-        """The run's merges or bandwidth, as a multiple of what it needs."""
+        """The run's gain, merges or bandwidth, as a multiple of what it needs."""
         if self.num_merges is None:
             return OPEN_PERIOD_MAX_S / self.period_s
+        if self.speed_up is not None:
+            return max(0.0, self.speed_up - 1) / GAIN_MIN
         bits = math.inf if self.bits_per_parameter is None else self.bits_per_parameter
         return min(self.num_merges / MERGES_MIN, bits / BITS_PER_PARAMETER_MIN) / self._strictness
 
@@ -59,13 +84,16 @@ class GainEstimate:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # the end of a run brings one
         has = f"about {_rough(merges)} merge{'s' * (merges > 1)}"
+        dominance = f", since one member does {100 * self.fastest_share:.0f} % of the work"
+        dominance *= self._strictness > 1
+        if self.speed_up is not None:
+            speed = f"{self.speed_up:.1f} times that one's speed"
+            return f"the whole run has {has}, which makes for about {speed}{dominance}"
         needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
         if (bits := self.bits_per_parameter) is not None:
             has += f" and {_rough(bits)} bits of uplink per trained parameter"
             needs += f" and {_rough(BITS_PER_PARAMETER_MIN * self._strictness)} bits"
-        if self._strictness > 1:
-            needs += f", since one member does {100 * self.fastest_share:.0f} % of the work"
-        return f"the whole run has {has}; a swarm begins to gain at roughly {needs}"
+        return f"the whole run has {has}; a swarm begins to gain at roughly {needs}{dominance}"
 
     @property
     def _strictness(self) -> float:

@@ -96,7 +96,9 @@ class Reporter:
         if is_current and not self.spec.traits.rolls_out:  # the rule is not for rollouts
             num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
             rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
-            estimate = run_status.estimate_gain(self.node, num_values, *rates)
+            estimate = run_status.estimate_gain(
+                self.node, num_values, *rates, self.spec.has_forecast
+            )
         self._gain.add(now, estimate)
 
     def add_sections(self, status: view.Status, started: float) -> view.Status:

@@ -8,6 +8,7 @@ from typing import assert_never
 from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.gain import GainEstimate
+from p2pdiloco.pacing.link_budget import merge_density
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback, Start
 from p2pdiloco.protocol.state import Condition, CoreState
@@ -115,7 +116,11 @@ def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
 
 
 def estimate_gain(
-    node: Node, num_values: int, tokens_per_s: float | None, merges_per_s: float | None
+    node: Node,
+    num_values: int,
+    tokens_per_s: float | None,
+    merges_per_s: float | None,
+    has_forecast: bool = False,
 ) -> GainEstimate | None:
     """Estimates whether the swarm beats its fastest member; None with fewer than two members.
 
@@ -142,12 +147,14 @@ def estimate_gain(
         num_merges = min(register.version for register in state.registers) + left_s / period_s
     # Members of a run with fixed rounds report what they send, and not what they could.
     uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and state.plan]
+    density = state.plan.density if state.plan and has_forecast else None
     return GainEstimate(
         period_s=period_s,
         num_merges=num_merges,
         num_values=num_values,
         uplink=statistics.median_high(uplinks) if uplinks else None,
         fastest_share=max(speeds) / throughput,
+        merge_density=density and merge_density(density, len(speeds)),
     )
 
 

@@ -8,7 +8,7 @@ launch         Runs `trial` in a child process, whose exit frees the model's mem
 merge_costs    Estimates what a run's merges cost on typical uplinks.
 module_run     Builds the run of a script's model from the owner's weights file.
 own_task       Packs an rl task of the owner's own, and tries its code on made-up answers.
-prospects      Estimates on which uplinks a few equal members beat one of them alone.
+prospects      Estimates on which uplinks a few equal members beat one alone, and by how much.
 report         The report of a check, as JSON and as text.
 room           Finds room for a model on this machine, and loads a run's base there as it is stored.
 run_writing    The steps of building a run that do not depend on its task.

@@ -65,11 +65,11 @@ def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None)
 def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> MergeCost:
     """Derives the density from the link, and the period from the time that such merges take. A
     plan that fills the link has allowed for that time already."""
-    plan = _plan(spec, step_s, mbit, run_s, ROUND_TRIPS_S)
+    plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s)
     cost = _cost(spec, step_s, mbit, plan.density)
     if not (spec.autoscales and plan.density):
         sync_s = ROUND_TRIPS_S + cost.merge_s / spec.sync.num_fragments
-        plan = _plan(spec, step_s, mbit, run_s, sync_s)
+        plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, sync_s)
     chosen = {"inner_steps_min": plan.times.inner_steps, "batch_factor": plan.batch_factor}
     return cost.model_copy(update=chosen)
 
@@ -86,18 +86,25 @@ def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
     )
 
 
-def _plan(spec: RunSpec, step_s: float, mbit: int, run_s: float, sync_s: float) -> RoundPlan:
+def plan_for(
+    spec: RunSpec,
+    steps_s: Sequence[float],
+    mbit: float,
+    run_s: float,
+    sync_s: float = ROUND_TRIPS_S,
+) -> RoundPlan:
+    """Returns the plan of the fastest of members with these step times, and equal uplinks."""
     uplink = mbit * 1e6 / 8
     scale = Scale(
-        num_members=MEMBERS,
-        effective_members=MEMBERS,
+        num_members=len(steps_s),
+        effective_members=len(steps_s),
         has_spreader=False,
-        own_step_s=step_s,
+        own_step_s=min(steps_s),
         run_s=run_s,
     )
     measured = Measurements(
-        steps_s=[step_s] * MEMBERS,
-        uplinks=[uplink] * MEMBERS,
+        steps_s=steps_s,
+        uplinks=[uplink] * len(steps_s),
         own_uplink=uplink,
         sync_s=sync_s,
         scale=scale if spec.autoscales else None,

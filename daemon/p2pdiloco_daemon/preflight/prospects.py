@@ -1,18 +1,31 @@
-"""Estimates on which uplinks a few equal members beat one of them alone."""
+"""Estimates on which uplinks a few equal members beat one of them alone, and by how much."""
+
+from collections.abc import Sequence
 
 from pydantic import BaseModel
 
 from p2pdiloco.pacing.gain import GainEstimate, remedies
+from p2pdiloco.pacing.link_budget import merge_density
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_costs
+from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_costs, plan_for
 
 UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
+MEMBERS_TRIED = (2, 4, 8)
 CARD_PARAMETER_TOKENS_PER_S = 1e13
 """An assumed gaming card trains a model of 135 M parameters on about 75,000 tokens per second."""
 CARD_STEP_MIN_S = 0.02
 """Launching the kernels of a step takes about this long, however small they are."""
 PIXELS_PER_TOKEN = 16 * 16
 """A patch of a ViT. Convolutional models take about as much work per parameter and pixel."""
+
+
+class Forecast(BaseModel):
+    """Of a swarm of one size."""
+
+    num_members: int
+    run_s: float
+    speed_ups: dict[int, float]
+    """By uplink in Mbit/s: one member's time to the swarm's loss, over the swarm's time."""
 
 
 class Prospect(BaseModel):
@@ -24,6 +37,8 @@ class Prospect(BaseModel):
     """The lowest of `UPLINKS_TRIED_MBIT` on which they are likely to gain, if any is."""
     shortfall: str | None
     """Why they are unlikely to gain on the slowest typical uplink."""
+    alone_s: float = 0.0
+    forecasts: list[Forecast] = []
 
 
 def card_step_s(num_parameters: int, num_tokens: float) -> float:
@@ -36,24 +51,46 @@ def run_s_of(spec: RunSpec, step_s: float, step_tokens: float) -> float:
     return (spec.end_tokens or 0) / (MEMBERS * step_tokens) * step_s
 
 
-def prospect_of(spec: RunSpec, members: str, step_s: float, step_tokens: float) -> Prospect:
+def estimate_for(
+    spec: RunSpec, steps_s: Sequence[float], mbit: float, run_s: float
+) -> GainEstimate:
+    """Estimates the gain of members with these step times, by the plan that they would make."""
     assert spec.genesis
-    run_s, outlooks = run_s_of(spec, step_s, step_tokens), {}
-    for cost in merge_costs(spec, step_s, run_s, UPLINKS_TRIED_MBIT):
-        period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * step_s
-        outlooks[cost.uplink_mbit] = GainEstimate(
-            period_s=period_s,
-            num_merges=run_s / period_s,
-            num_values=spec.genesis.num_parameters,
-            uplink=cost.uplink_mbit * 1e6 / 8,
-            fastest_share=1 / MEMBERS,
-        )
+    density = None
+    if spec.has_forecast:
+        plan = plan_for(spec, steps_s, mbit, run_s)
+        period_s, density = plan.period_s, plan.density
+    else:
+        [cost] = merge_costs(spec, min(steps_s), run_s, [round(mbit)])
+        period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * min(steps_s)
+    return GainEstimate(
+        period_s=period_s,
+        num_merges=run_s / period_s,
+        num_values=spec.genesis.num_parameters,
+        uplink=mbit * 1e6 / 8,
+        fastest_share=1 / sum(min(steps_s) / each for each in steps_s),
+        merge_density=density and merge_density(density, len(steps_s)),
+    )
+
+
+def _forecast(spec: RunSpec, num_members: int, step_s: float, alone_s: float) -> Forecast:
+    steps_s, run_s = [step_s] * num_members, alone_s / num_members
+    speed_ups = {m: estimate_for(spec, steps_s, m, run_s).speed_up or 0.0 for m in UPLINKS_MBIT}
+    return Forecast(num_members=num_members, run_s=run_s, speed_ups=speed_ups)
+
+
+def prospect_of(spec: RunSpec, members: str, step_s: float, step_tokens: float) -> Prospect:
+    run_s = run_s_of(spec, step_s, step_tokens)
+    outlooks = {m: estimate_for(spec, [step_s] * MEMBERS, m, run_s) for m in UPLINKS_TRIED_MBIT}
+    sizes = MEMBERS_TRIED if spec.has_forecast else ()
     typical = outlooks[UPLINKS_MBIT[0]]
     return Prospect(
         members=members,
         run_s=run_s,
         uplink_mbit_min=next((mbit for mbit, each in outlooks.items() if not each.is_poor), None),
         shortfall=typical.reason if typical.is_poor else None,
+        alone_s=MEMBERS * run_s,
+        forecasts=[_forecast(spec, size, step_s, MEMBERS * run_s) for size in sizes],
     )
 
 

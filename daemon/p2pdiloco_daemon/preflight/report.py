@@ -9,10 +9,11 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
+from p2pdiloco.pacing.gain import GAIN_MIN
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
-from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Prospect
+from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, LINEAGE_SHARE, seconds_to_earn
 
@@ -294,7 +295,21 @@ def _adaptive_line(cost: MergeCost) -> str:
 
 def _outlook_lines(prospects: list[Prospect]) -> list[str]:
     head = f"a rough estimate of whether {MEMBERS} members beat one of them alone:"
-    return [head, *map(_prospect_line, prospects)] if prospects else []
+    lines = [
+        line
+        for each in prospects
+        for line in (_prospect_line(each), *map(_forecast_line, each.forecasts))
+    ]
+    return [head, *lines] if lines else []
+
+
+def _forecast_line(forecast: Forecast) -> str:
+    speeds = ", ".join(
+        f"{factor:.1f} at {mbit} Mbit/s" + " (train alone)" * (factor < 1 + GAIN_MIN)
+        for mbit, factor in forecast.speed_ups.items()
+    )
+    time = duration(forecast.run_s)
+    return f"  {forecast.num_members} take {time}; speed-up to the same loss: {speeds}"
 
 
 def _prospect_line(prospect: Prospect) -> str:
@@ -304,7 +319,8 @@ def _prospect_line(prospect: Prospect) -> str:
         verdict = "unlikely on any uplink, because the run is too short"
     elif least > UPLINKS_TRIED_MBIT[0]:
         verdict = f"unlikely with uplinks much below {least} Mbit/s"
-    return f"{prospect.members} take about {duration(prospect.run_s)}: {verdict}"
+    times = f"{duration(prospect.run_s)}, one alone {duration(prospect.alone_s)}"
+    return f"{prospect.members} take about {times}: {verdict}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:

@@ -1,7 +1,15 @@
 """Before a run is signed, its length and the members' speed say which uplinks it needs."""
 
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import (
+    DEFAULTS,
+    AdapterSpec,
+    EndSpec,
+    GenesisSpec,
+    ModelSpec,
+    RunSpec,
+    TensorLayout,
+)
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.prospects import card_step_s, prospect_of, prospect_warning
 
@@ -37,3 +45,37 @@ def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch(
         share = 8 * cost.payload_bytes / (cost.inner_steps_min * CARD_S * cost.uplink_mbit * 1e6)
         assert 0.1 < share < 0.3
     assert merge_costs(run_of(20 * NUM), CARD_S, run_s=9000)[0].batch_factor > 1
+
+
+def adapter_run(steps: int, defaults: str = DEFAULTS) -> RunSpec:
+    """Rank 8 on a model of 8 B, for so many steps of each of four members."""
+    model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
+    draft = RunSpec(name="a", defaults=defaults, model=model, adapter=AdapterSpec(), end=end)
+    spec = with_defaults(draft)
+    tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
+    digests = ("0" * 64,) * spec.sync.num_fragments
+    return spec.with_genesis(
+        GenesisSpec(num_parameters=21 * 10**6, tensors=tensors, state_digests=digests)
+    )
+
+
+def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_number() -> None:
+    prospect = prospect_of(adapter_run(600), "cards", 1.0, STEP_TOKENS)
+    assert prospect.alone_s == 2400 and [f.run_s for f in prospect.forecasts] == [1200, 600, 300]
+    for each in prospect.forecasts:
+        assert 1 < each.speed_ups[5] < each.speed_ups[20] <= each.speed_ups[100] < each.num_members
+    at_20 = [each.speed_ups[20] for each in prospect.forecasts]
+    assert at_20 == sorted(at_20) and prospect.shortfall is None
+
+
+def test_a_run_that_is_too_short_for_its_links_is_told_to_train_alone() -> None:
+    run = adapter_run(40)
+    prospect = prospect_of(run, "cards", 1.0, STEP_TOKENS)
+    warning = prospect_warning(run, prospect)
+    assert warning and "0.9 times that one's speed" in warning and "machine alone" in warning
+    assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
+
+
+def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:
+    for run in (run_of(20 * NUM), adapter_run(600, "0.3")):
+        assert prospect_of(run, "cards", 1.0, STEP_TOKENS).forecasts == []
