@@ -46,11 +46,11 @@ ADAPTER_CELLS = {
 }
 
 ALONE = {
-    150: Alone(2, 7e-3, (0.8, 0.95)),
-    300: Alone(2, 7e-3, (0.8, 0.95)),
-    600: Alone(2, 4e-3),
-    1200: Alone(4, 5e-3),
+    150: Alone(1, 5e-3, (0.8, 0.95)),
+    300: Alone(1, 4e-3, (0.8, 0.95)),
+    600: Alone(1, 2.5e-3, (0.9, 0.99)),
+    1200: Alone(1, 2e-3, (0.9, 0.99)),
     2400: Alone(4, 5e-3),
 }
-"""By its time in steps of the default batch. Each is the best of three to eight settings on seed 0,
-but the first and the last, which have those of their neighbours."""
+"""By its time in steps of the default batch. Each is the best of three to twelve settings of batch,
+rate and betas on seed 0. A smaller batch takes less time in proportion, which favours it."""

@@ -47,7 +47,17 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
         for steps, runs in rungs.items()
         for first in [next(iter(runs.values()))]
     ]
-    columns = ("cell", "defaults", "goal", "speed-up", "by seed", "loss", "time", "merges")
+    columns = (
+        "cell",
+        "defaults",
+        "goal",
+        "speed-up",
+        "by seed",
+        "forecast",
+        "loss",
+        "time",
+        "merges",
+    )
     return [
         "Fine-tuning with LoRA at home:",
         table((*columns, "commit"), rows),
@@ -62,6 +72,7 @@ def _figures(runs: Mapping[str, Any], cell: AdapterCell, ladder: Mapping[int, fl
     return [
         f"**{statistics.mean(gains):.1f}**",
         ", ".join(f"{each:.2f}" for each in gains),
+        str(next(iter(runs.values())).get("forecast") or ""),
         *(format(_mean(runs, key), how) for key, how in formats.items()),
         ", ".join(sorted({run["commit"] for run in runs.values()})),
     ]

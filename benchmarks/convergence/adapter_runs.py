@@ -37,6 +37,7 @@ from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.preflight.prospects import estimate_for
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 PRETRAINING_BATCH_SIZE = 16
@@ -82,7 +83,7 @@ class AdapterJob:
                 return facts
 
             facts = nodes.play(scenario)
-        return {"loss": self._loss(trainers[0]), **facts}
+        return {"loss": self._loss(trainers[0]), **facts, "forecast": forecast(cell, spec)}
 
     @staticmethod
     def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
@@ -140,6 +141,17 @@ class AdapterJob:
             unfinished.replace(path)
         load_model(model, path)
         return model
+
+
+def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
+    """Returns the speed-up that `check` expects for the adapter that the links carry."""
+    assert spec.genesis
+    names = [f"m{i}" for i in range(len(cell.speeds))]
+    weighed = spec.genesis.model_copy(update={"num_parameters": REAL_VALUES})
+    steps_s, mbit_s = [STEP_S / s for s in cell.speeds], _announced_mbit_s(cell, names, names[0])
+    run = spec.model_copy(update={"genesis": weighed})
+    speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * STEP_S).speed_up
+    return speed_up and round(speed_up, 2)
 
 
 def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:
