@@ -109,8 +109,9 @@ class Job:
     def _tree(self) -> dict[str, Any]:
         """What `p2pdiloco new` writes, with the workload's batch size and seed."""
         draft = pretrained_draft("worth", self.workload.model, self._split(), AdapterSpec(), None)
-        tree = draft.model_dump(exclude_unset=True) | {"seed": self.workload.seed}
-        return tree | {"inner": tree["inner"] | {"batch_size": self.workload.batch_size}}
+        tree = draft.model_dump(exclude_unset=True)
+        tree["inner"]["batch_size"] = self.workload.batch_size
+        return tree | {"seed": self.workload.seed}
 
     def _split(self) -> DataSpec:
         tokenizer = AutoTokenizer.from_pretrained(self.workload.model)

@@ -14,7 +14,7 @@ from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco_daemon.learner.learner import Learner
-from p2pdiloco_daemon.node import app
+from p2pdiloco_daemon.node import assembly
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.rounds import Prepared
 
@@ -34,7 +34,7 @@ def recording() -> Iterator[None]:
     with (
         patch.object(Learner, "module", "benchmarks.links.learner"),
         patch.object(Replica, "put", logged_put),
-        patch.object(app, "NodeStorage", _LoggedStorage),
+        patch.object(assembly, "NodeStorage", _LoggedStorage),
     ):
         yield
 
