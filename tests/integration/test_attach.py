@@ -2,7 +2,7 @@
 
 import copy
 import signal
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -144,10 +144,16 @@ def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
 
     with running(tmp_path) as run:
         options = {"invite": run.first_peer.invite, "directory": tmp_path / "node"}
-        with attach(model, optimizer, say=said.append, **options):
-            take_three_steps()
-            trained = copy.deepcopy(model)
-        assert "for the last steps to be merged" in said[-1]
+        for end in (None, StopIteration(), SystemExit(0)):
+            with (
+                suppress(StopIteration, SystemExit),
+                attach(model, optimizer, say=said.append, **options),
+            ):
+                take_three_steps()
+                trained = copy.deepcopy(model)
+                if end:
+                    raise end
+            assert "for the last steps to be merged" in said[-1]
 
         with attach(model, optimizer, say=said.append, **options):
             take_three_steps()

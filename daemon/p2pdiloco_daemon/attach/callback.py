@@ -38,6 +38,13 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
         if control.should_training_stop:
             self.swarm.close()
 
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        """Leaves at an early stop, before the trainer loads its best checkpoint."""
+        if self.swarm and control.should_training_stop:
+            self.swarm.close()
+
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:

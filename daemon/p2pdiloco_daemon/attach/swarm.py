@@ -191,12 +191,12 @@ class Swarm:
     def close(self, *, linger: bool = True) -> None:
         """Leaves the run, and stops the daemons that `attach` has started. With `linger` it first
         waits for the merge of the last steps, usually for seconds and at most ten minutes, unless
-        an exception is being handled or the weights have changed since those steps."""
+        an error or Ctrl-C is being handled or the weights have changed since those steps."""
         if self not in _OPEN:
             return
         self._unhook()
         try:
-            if linger and not (self.finished or sys.exception()):
+            if linger and not (self.finished or _is_failure(sys.exception())):
                 reshard(self._model)
                 self._group.lead(self._linger)
         finally:
@@ -214,7 +214,7 @@ class Swarm:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.close(linger=error is None)
+        self.close(linger=not _is_failure(error))
 
     def _greet(self) -> bool:
         leader = self._membership.leader
@@ -415,3 +415,9 @@ def _forget_all() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_all)
+
+
+def _is_failure(error: BaseException | None) -> bool:
+    """A loop may also end by an exhausted iterator, or by `sys.exit(0)`."""
+    is_success = isinstance(error, SystemExit) and not error.code
+    return not (error is None or is_success or isinstance(error, StopIteration))
