@@ -52,9 +52,17 @@ class GainEstimate:
         if not (self.merge_density and self.num_merges):
             return None
         turnovers = self.num_merges * self.merge_density
-        gain = math.pow(self.fastest_share, -MEMBERS_EXPONENT) - 1
-        worth = 1 + gain * turnovers / (turnovers + TURNOVERS_HALF)
-        return worth / (1 + END_PERIODS / self.num_merges)
+        worth = 1 + self._gain_max * turnovers / (turnovers + TURNOVERS_HALF)
+        return worth / (1 + END_PERIODS / max(1.0, self.num_merges))
+
+    @property
+    def is_dominated(self) -> bool:
+        """Whether the others add so little that no length of the run and no link would do."""
+        return self.speed_up is not None and self._gain_max <= GAIN_MIN
+
+    @property
+    def _gain_max(self) -> float:
+        return math.pow(self.fastest_share, -MEMBERS_EXPONENT) - 1
 
     @property
     def bits_per_parameter(self) -> float | None:
@@ -87,7 +95,7 @@ class GainEstimate:
         dominance = f", since one member does {100 * self.fastest_share:.0f} % of the work"
         dominance *= self._strictness > 1
         if self.speed_up is not None:
-            speed = f"{self.speed_up:.1f} times that one's speed"
+            speed = f"{rounded_down(self.speed_up)} times that one's speed"
             return f"the whole run has {has}, which makes for about {speed}{dominance}"
         needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
         if (bits := self.bits_per_parameter) is not None:
@@ -117,10 +125,19 @@ class GainWarning:
             self.poor, self._since = estimate if is_poor else None, now
 
 
-def remedies(*, could_use_adapter: bool, could_be_links: bool = True) -> str:
+def remedies(
+    *, could_use_adapter: bool, could_be_links: bool = True, is_dominated: bool = False
+) -> str:
     """Returns the remedies for a poor estimate, as part of a sentence."""
+    if is_dominated:
+        return "invite more or faster members, or train on the fastest machine alone"
     for_links = "train an adapter, " * could_use_adapter + "use faster uplinks, "
     return f"make the run longer, {for_links * could_be_links}or train on the fastest machine alone"
+
+
+def rounded_down(speed_up: float) -> str:
+    """No figure under the limit may be shown as the limit."""
+    return f"{math.floor(10 * speed_up) / 10:.1f}"
 
 
 def _rough(number: float) -> str:

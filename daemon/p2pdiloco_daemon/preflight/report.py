@@ -9,7 +9,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
-from p2pdiloco.pacing.gain import GAIN_MIN
+from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
@@ -270,7 +270,8 @@ def _end_line(end: EndFacts, unit: str) -> str:
 
 
 def _method_lines(method: Method) -> list[str]:
-    share = f" ({float(f'{100 * method.density:.2g}'):g} % of the values)" if method.density else ""
+    density = None if method.autoscales else method.density  # the plan chooses it
+    share = f" ({float(f'{100 * density:.2g}'):g} % of the values)" if density else ""
     lines = [
         f"optimizer {method.optimizer}, codec {method.codec}{share}, merge {method.merge_rule}"
     ]
@@ -300,16 +301,18 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
         for each in prospects
         for line in (_prospect_line(each), *map(_forecast_line, each.forecasts))
     ]
+    if any(each.forecasts for each in prospects):
+        lines.append("a swarm learns less from the same tokens; speed-ups are to the same loss")
     return [head, *lines] if lines else []
 
 
 def _forecast_line(forecast: Forecast) -> str:
-    speeds = ", ".join(
-        f"{factor:.1f} at {mbit} Mbit/s" + " (train alone)" * (factor < 1 + GAIN_MIN)
-        for mbit, factor in forecast.speed_ups.items()
-    )
-    time = duration(forecast.run_s)
-    return f"  {forecast.num_members} take {time}; speed-up to the same loss: {speeds}"
+    factors = forecast.speed_ups
+    verdict = ", ".join(f"{rounded_down(factors[mbit])} at {mbit}" for mbit in factors)
+    verdict = f"speed-up {verdict} Mbit/s"
+    if too_slow := [mbit for mbit, factor in factors.items() if factor < 1 + GAIN_MIN]:
+        verdict += "; train alone" + f" at {max(too_slow)} or less" * (len(too_slow) < len(factors))
+    return f"  {forecast.num_members} take {duration(forecast.run_s)}: {verdict}"
 
 
 def _prospect_line(prospect: Prospect) -> str:

@@ -424,11 +424,13 @@ def _training(facts: Facts) -> Finding:
 def _little_gain(facts: Facts) -> Finding | None:
     if not facts.poor_gain or facts.condition not in (Condition.TRAINING, Condition.FOLLOWING):
         return None
+    is_dominated = facts.poor_gain.is_dominated
+    advice = remedies(could_use_adapter=facts.could_use_adapter, is_dominated=is_dominated)
     return Finding.of(
         Cause.LITTLE_GAIN,
         "This swarm is unlikely to beat its fastest member.",
         f"By a rough estimate, {facts.poor_gain.reason}.",
-        f"The run's owner could {remedies(could_use_adapter=facts.could_use_adapter)}.",
+        f"The run's owner could {advice}.",
     )
 
 

@@ -1,8 +1,10 @@
 """A swarm is warned where it was measured to gain nothing, and the warning does not flicker."""
 
+from dataclasses import replace
+
 import pytest
 
-from p2pdiloco.pacing.gain import STEADY_S, GainEstimate, GainWarning
+from p2pdiloco.pacing.gain import STEADY_S, GainEstimate, GainWarning, remedies
 
 
 def estimate(bits: float | None, merges: float, fastest_share: float = 0.25) -> GainEstimate:
@@ -52,3 +54,11 @@ def test_the_warning_follows_only_what_lasts() -> None:
     assert all(warned(19, 21) + warned(24) + warned(100, 19))
     assert not warned(26)[-1]
     assert warned(5)[-1] and not warned(None)[-1]
+
+
+@pytest.mark.parametrize(("share", "is_dominated"), [(0.5, False), (0.8, False), (0.88, True)])
+def test_an_adapter_is_told_to_run_longer_only_if_that_can_help(share, is_dominated) -> None:
+    short, endless = (replace(estimate(None, n, share), merge_density=0.5) for n in (3, 10**6))
+    assert short.is_poor and endless.is_poor == short.is_dominated == is_dominated
+    advice = remedies(could_use_adapter=False, is_dominated=short.is_dominated)
+    assert ("longer" in advice) != is_dominated and "1.1 times" not in short.reason
