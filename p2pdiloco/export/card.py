@@ -90,7 +90,12 @@ def _data(spec: RunSpec) -> str:
 
 def _settings(spec: RunSpec) -> Iterator[str]:
     """Yields the spec's settings. An amendment or autoscaling may have changed the rates since."""
-    shown = {"outer": ("learning_rate", "momentum"), "sync": ("strategy", "inner_steps", "wire")}
+    shown: dict[str, tuple[str, ...]] = {
+        "outer": ("learning_rate", "momentum"),
+        "sync": ("strategy", "inner_steps", "wire"),
+    }
+    if spec.outer.trend_decay:
+        shown["outer"] = ("learning_rate", "trend_decay")
     if not spec.model.module:
         rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
         inner = ("optimizer", *rate, "learning_rate", "schedule", "batch_size", "autoscale")

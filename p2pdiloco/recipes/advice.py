@@ -39,7 +39,7 @@ def draft_warnings(draft: RunSpec) -> list[str]:
     if draft.defaults == "0.2":
         return []
     checks = (_optimizer_warning, _momentum_warning) if draft.defaults else (_fallback_warning,)
-    return [warning for check in checks if (warning := check(draft))]
+    return [warning for check in (*checks, _idle_warning) if (warning := check(draft))]
 
 
 def release_warning(draft: RunSpec) -> str | None:
@@ -124,6 +124,19 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
     if "inner.optimizer" in given:
         return f'the defaults are not tuned for inner.optimizer "{optimizer}"; set {keys}'
     return f"at {step_tokens:,} tokens per step, this model is likely to learn faster with {keys}"
+
+
+def _idle_warning(draft: RunSpec) -> str | None:
+    """Names a key that would do nothing but shut out the nodes of 0.3.0."""
+    if draft.outer.trend_decay and not with_defaults(draft).autoscales:
+        return (
+            "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
+        )
+    if draft.sync.rules != "0.3" and not (
+        draft.overlaps_merges and with_defaults(draft).sync.adaptive
+    ):
+        return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
+    return None
 
 
 def _momentum_warning(draft: RunSpec) -> str | None:

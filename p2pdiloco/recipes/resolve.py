@@ -75,6 +75,8 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     settings |= {key: own[key] for key, (by, value) in _ONLY_WITH.items() if settings[by] != value}
     if not (settings["security.robust"] and settings["security.members_only"]):
         settings["security.by_invite"] = given.get("security.by_invite", False)
+    if not (settings["inner.autoscale"] and settings["sync.adaptive"]):
+        settings["outer.trend_decay"] = own["outer.trend_decay"]
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)

@@ -291,7 +291,7 @@ class RunSpec(Section):
     def has_forecast(self) -> bool:
         """Whether the run is of the kind to which the forecast of a speed-up was fitted."""
         is_thin = self.sync.wire == "sparse" and self.sync.rules != "0.3"
-        return self.autoscales and is_thin and self.adapter is not None
+        return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
 
     @property
     def rolls_out_exactly(self) -> bool:

@@ -11,6 +11,7 @@ from typing import get_args
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import (
+    DEFAULTS,
     VISION_PRESETS,
     AdapterSpec,
     DataSpec,
@@ -256,7 +257,9 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
         raise UserError("--model and --data are for --task chat or vision")
     if strategy is None and task is None and preset is None:
         return None
-    return _with(RunSpec(name="demo", model=ModelSpec(preset=preset or "tiny")), strategy)
+    return _with(
+        RunSpec(name="demo", defaults=DEFAULTS, model=ModelSpec(preset=preset or "tiny")), strategy
+    )
 
 
 def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
@@ -298,7 +301,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
         elif draft and draft.task_code:
             reading.write_reading_task(work)
         if not continues:
-            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
+            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo", defaults=DEFAULTS))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:

@@ -14,6 +14,7 @@ from pydantic import JsonValue
 from p2pdiloco import registry
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning, with_defaults
 from p2pdiloco.spec import (
+    DEFAULTS,
     DataSpec,
     EndSpec,
     InnerSpec,
@@ -113,7 +114,9 @@ def test_check_names_the_key_for_which_a_file_gets_earlier_settings(
 def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "My Run.toml"
     assert main(["new", str(path)]) == 0
-    assert with_defaults(read_spec_file(path)) == with_defaults(RunSpec(name="my-run"))
+    assert with_defaults(read_spec_file(path)) == with_defaults(
+        RunSpec(name="my-run", defaults=DEFAULTS)
+    )
     assert stat.S_IMODE((tmp_path / "My Run.key").stat().st_mode) == 0o600
     assert f"next: p2pdiloco bootstrap '{path}'" in capsys.readouterr().out
 

@@ -57,6 +57,8 @@ FORCED = {
     "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
     "outer.momentum": {"outer.trend_decay"},
+    "inner.autoscale": {"outer.trend_decay"},
+    "sync.adaptive": {"outer.trend_decay"},
     "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
     "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
     "sync.num_fragments": {"sync.inner_steps"},
@@ -196,6 +198,9 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
         ({"outer.momentum": 0.9}, "lower outer.learning_rate"),
         ({"inner.autoscale": False}, 'sync.merge = "senders"'),
         ({"sync.adaptive": False}, 'sync.merge = "senders"'),
+        (SCRIPT | {"outer.trend_decay": 0.8}, "outer.trend_decay has no effect"),
+        ({"sync.strategy": "gossip", "outer.trend_decay": 0.8}, "trend_decay has no effect"),
+        ({"sync.strategy": "gossip", "sync.rules": "0.4"}, "sync.rules has no effect"),
         ({"sync.merge": "rda"}, 'sync.merge = "mean"'),
     ],
 )
