@@ -116,7 +116,8 @@ def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path:
 
 @pytest.mark.exhaustive
 def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
-    words, said = command(tmp_path, "--wait-for", "2", "--epochs", "1"), b""
+    """The run must outlast several updates of the live line, which one epoch does not."""
+    words, said = command(tmp_path, "--wait-for", "2", "--epochs", "40"), b""
     keyboard, terminal = pty.openpty()
     environment = os.environ | {"HOME": str(tmp_path), "XDG_DATA_HOME": ""}
     owner = subprocess.Popen(
