@@ -92,8 +92,9 @@ class GainEstimate:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # the end of a run brings one
         has = f"about {_rough(merges)} merge{'s' * (merges > 1)}"
-        dominance = f", since one member does {100 * self.fastest_share:.0f} % of the work"
-        dominance *= self._strictness > 1
+        is_cause = self._strictness > 1 if self.speed_up is None else self.is_dominated
+        percent = 100 * self.fastest_share
+        dominance = f", since one member does {percent:.0f} % of the work" if is_cause else ""
         if self.speed_up is not None:
             speed = f"{rounded_down(self.speed_up)} times that one's speed"
             return f"the whole run has {has}, which makes for about {speed}{dominance}"

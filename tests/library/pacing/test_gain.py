@@ -62,3 +62,4 @@ def test_an_adapter_is_told_to_run_longer_only_if_that_can_help(share, is_domina
     assert short.is_poor and endless.is_poor == short.is_dominated == is_dominated
     advice = remedies(could_use_adapter=False, is_dominated=short.is_dominated)
     assert ("longer" in advice) != is_dominated and "1.1 times" not in short.reason
+    assert ("one member does" in short.reason) == is_dominated
