@@ -1,7 +1,6 @@
 """Tries every task on a device, in children that may crash or hang."""
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,6 +15,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest, torch_finding, try_torch
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -97,7 +97,7 @@ def _scratch() -> Iterator[Path]:
     with ExitStack() as stack:
         try:
             remove_killed_scratch(parent := Path(gettempdir()), _SCRATCH_PREFIX)
-            if (free := shutil.disk_usage(parent).free) < SCRATCH_BYTES:
+            if (free := free_disk_bytes(parent)) < SCRATCH_BYTES:
                 needs = f"the trial needs {decimal(SCRATCH_BYTES)} in {parent}"
                 raise UserError(f"{needs}, where {decimal(free)} are free; {advice}")
             scratch = stack.enter_context(locked_scratch(parent, _SCRATCH_PREFIX))

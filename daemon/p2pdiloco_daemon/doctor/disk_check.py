@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import shutil
 import stat
 import tempfile
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import holds_sockets
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, is_ours, require_absent
+from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 
 LOW_BYTES = 200_000_000
 """With less, even the checkpoints of a small run may not fit."""
@@ -40,7 +40,7 @@ def examine_disk(directory: Path) -> Disk:
     directory, free_bytes = directory.absolute(), 0
     try:
         existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
-        free_bytes = shutil.disk_usage(existing).free
+        free_bytes = free_disk_bytes(existing)
         with tempfile.TemporaryDirectory(prefix=".p2pdiloco-doctor-", dir=existing) as folder:
             lacks = _lacks(Path(folder))
         if not is_ours(directory):
@@ -99,7 +99,7 @@ def disk_finding(disk: Disk, needed_bytes: int | None) -> Finding:
         return Finding("disk", Level.PROBLEM, text, f"{elsewhere}, on a local disk")
     if disk.free_bytes < (needed_bytes or LOW_BYTES):
         level = Level.PROBLEM if needed_bytes else Level.WARNING
-        return Finding("disk", level, text, f"free some space, or {elsewhere}")
+        return Finding("disk", level, text, f"{advice_for_space()}, or {elsewhere}")
     if MODES in disk.lacks:
         advice = (
             f"a node works there, but other users can read its key; if there are any, {elsewhere}"

@@ -11,10 +11,21 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from p2pdiloco_daemon.limits import sensors
+from p2pdiloco_daemon.system import wsl
 
 LOOK_S = 5.0
 GRANT_S = 30.0
 """A call over D-Bus gives up after 25 s."""
+
+_POWERSHELL = (
+    "$ErrorActionPreference = 'Stop'; "
+    "$api = Add-Type -PassThru -Name Power -MemberDefinition ('[DllImport({0}kernel32{0})] "
+    "public static extern uint SetThreadExecutionState(uint flags);' -f [char]34); "
+    "if (-not $api::SetThreadExecutionState(2147483649)) { throw 'Windows refused' }; "
+    "while ($null -ne [Console]::In.ReadLine()) { [Console]::Out.WriteLine() }"
+)
+"""Sets ES_CONTINUOUS | ES_SYSTEM_REQUIRED for its thread, and then acts as `cat`. It has no double
+quotes, which a command line of Windows may lose."""
 
 logger = logging.getLogger(__name__)
 
@@ -52,14 +63,9 @@ async def _keep_awake(why: str, is_wanted: Callable[[], bool]) -> None:
 @asynccontextmanager
 async def _sleep_lock(why: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """Yields the process that holds the lock. Raises OSError if the lock cannot be had."""
-    if sensors.is_wsl():
-        raise OSError("under WSL, Windows decides")
-    # Desktops suspend in spite of a lock on "idle".
-    inhibit = ["systemd-inhibit", "--what=sleep", "--who=p2pdiloco", f"--why={why}"]
-    tool = ["caffeinate", "-i"] if sys.platform == "darwin" else inhibit
-    pipe = asyncio.subprocess.PIPE
+    tool, pipe = await asyncio.to_thread(_command, why), asyncio.subprocess.PIPE
     holder = await asyncio.create_subprocess_exec(
-        *tool, "cat", stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        *tool, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
     )
     assert holder.stdin and holder.stdout and holder.stderr
     try:
@@ -74,6 +80,15 @@ async def _sleep_lock(why: str) -> AsyncIterator[asyncio.subprocess.Process]:
         raise OSError(f"{tool[0]} did not answer in {GRANT_S:.0f} s") from None
     finally:
         await _end(holder)
+
+
+def _command(why: str) -> list[str]:
+    if wsl.is_wsl():
+        return [wsl.program("powershell.exe"), "-NoProfile", "-Command", _POWERSHELL]
+    if sys.platform == "darwin":
+        return ["caffeinate", "-i", "cat"]
+    # Desktops suspend in spite of a lock on "idle".
+    return ["systemd-inhibit", "--what=sleep", "--who=p2pdiloco", f"--why={why}", "cat"]
 
 
 async def _end(holder: asyncio.subprocess.Process) -> None:

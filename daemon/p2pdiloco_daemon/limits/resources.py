@@ -5,7 +5,6 @@ Each check raises UserError with both figures.
 
 import asyncio
 import logging
-import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -43,6 +42,8 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.system import wsl
+from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
@@ -84,7 +85,7 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
         logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
         _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, free)
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
-    logger.info("%s", _require("memory", needs.host_bytes, free, advice))
+    logger.info("%s", _require_host_memory(needs.host_bytes, free, advice))
     _warn_of_worker("memory", whole.host_bytes, free)
     if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
         logger.info("%s", figures)
@@ -130,7 +131,7 @@ def _relief(spec: RunSpec, spare_bytes: int) -> DiskRelief:
 
 def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
     """Checks a first peer by a member's estimates, which are upper bounds for it. Blocks."""
-    _require("memory", daemon_bytes(spec), free_host_bytes())
+    _require_host_memory(daemon_bytes(spec), free_host_bytes())
     _require_disk(spec, directory)
 
 
@@ -140,6 +141,11 @@ def _require(what: str, needed: int, free: int, advice: str = "") -> str:
     if needed > free:
         raise UserError(f"{figures}; {advice}" if advice else figures)
     return figures
+
+
+def _require_host_memory(needed: int, free: int, advice: str = "") -> str:
+    ways = (wsl.MORE_MEMORY if wsl.is_wsl() else "", advice)
+    return _require("memory", needed, free, "; or ".join(filter(None, ways)))
 
 
 def _warn_of_worker(what: str, needed: int, free: int) -> None:
@@ -156,9 +162,8 @@ def _require_disk(spec: RunSpec, directory: Path) -> str | None:
             return None
         root = RunFiles.in_directory(directory).root
         lacking = sum(f.num_bytes for f in first_files(spec) if not (root / f.name).exists())
-        existing = next(path for path in (directory, *directory.parents) if path.exists())
-        free = shutil.disk_usage(existing).free
-    advice = "free some space or choose another --dir"
+        free = free_disk_bytes(directory)
+    advice = f"{advice_for_space()} or choose another --dir"
     return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
 
 

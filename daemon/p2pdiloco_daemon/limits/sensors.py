@@ -2,7 +2,6 @@
 
 import math
 import os
-import platform
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -42,10 +41,6 @@ def is_on_battery() -> bool | None:
         if (battery := psutil.sensors_battery()) and battery.power_plugged is not None:
             return not battery.power_plugged
     return None
-
-
-def is_wsl() -> bool:
-    return "microsoft" in platform.release().lower()
 
 
 def _core_of(cpu: int, root: Path) -> str:

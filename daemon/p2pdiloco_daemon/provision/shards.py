@@ -1,7 +1,6 @@
 """Keeps the training shards on disk that the learner will read next."""
 
 import asyncio
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -12,6 +11,7 @@ from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 
 BUDGET_BYTES = 2_000_000_000
 """Of training shards. The one being read and those ahead of it are kept in any case."""
@@ -94,7 +94,7 @@ class ShardKeeper:
         """Removes the shards whose next turn is furthest away."""
         while len(self._held()) > 1 + SHARDS_AHEAD:
             with disk_access(self._store.root):
-                free = (await asyncio.to_thread(shutil.disk_usage, self._store.root)).free
+                free = await asyncio.to_thread(free_disk_bytes, self._store.root)
             held = self._held()
             if sum(shard.num_bytes for shard in held) <= BUDGET_BYTES and free >= FREE_BYTES_MIN:
                 return

@@ -8,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.limits.sensors import is_wsl
 from p2pdiloco_daemon.service.job import (
     MARKER,
     NICE,
@@ -20,6 +19,7 @@ from p2pdiloco_daemon.service.job import (
     home,
     run_tool,
 )
+from p2pdiloco_daemon.system.wsl import is_wsl
 
 UNIT = "p2pdiloco.service"
 """A node's. The other roles add their names."""

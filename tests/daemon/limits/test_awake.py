@@ -15,10 +15,11 @@ from benchmarks.harness.daemons import wait_until
 from p2pdiloco_daemon.limits import awake, sensors
 from p2pdiloco_daemon.limits.awake import keeping_awake
 
+WSL = "5.15.167.4-microsoft-standard-WSL2"
 HOLDER = f"""
-import asyncio, platform, psutil
+import asyncio, platform, psutil, sys
 from {awake.__name__} import keeping_awake
-platform.release, psutil.sensors_battery = lambda: "6.1.0", lambda: None
+platform.release, psutil.sensors_battery = lambda: sys.argv[1], lambda: None
 async def main():
     async with keeping_awake("Testing"):
         await asyncio.Event().wait()
@@ -36,11 +37,14 @@ def lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     lock = tmp_path / "lock"
     hold = f'echo "${{0##*/}} $*" > {lock}.new; mv {lock}.new {lock}'
     stand_in(tmp_path, f'{hold}; for last; do :; done; "$last"; rm {lock}')
+    stand_in(tmp_path, f"{hold}; cat; rm {lock}", ("powershell.exe",))
     return lock
 
 
-def stand_in(folder: Path, script: str) -> None:
-    for name in ("systemd-inhibit", "caffeinate"):
+def stand_in(
+    folder: Path, script: str, names: tuple[str, ...] = ("systemd-inhibit", "caffeinate")
+) -> None:
+    for name in names:
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
 
@@ -77,16 +81,20 @@ def test_the_lock_is_held_while_it_is_wanted_on_mains_power(
     wait_until("the release", lambda: not lock.exists(), 60)
 
 
-def test_the_lock_ends_with_a_killed_process(lock: Path) -> None:
-    with subprocess.Popen([sys.executable, "-c", HOLDER]) as process:
+@pytest.mark.parametrize("release", ["6.1.0", WSL])
+def test_the_lock_ends_with_a_killed_process(lock: Path, release: str) -> None:
+    with subprocess.Popen([sys.executable, "-c", HOLDER, release]) as process:
         try:
             wait_until("the lock", lock.exists, 60)
+            assert lock.read_text().startswith("powershell.exe") == (release == WSL)
         finally:
             process.kill()
     wait_until("the release", lambda: not lock.exists(), 60)
 
 
-@pytest.mark.parametrize("cause", ["Access denied", "No such file", "WSL", "did not answer"])
+@pytest.mark.parametrize(
+    "cause", ["Access denied", "No such file", "Windows refused", "did not answer"]
+)
 def test_a_lock_that_cannot_be_had_is_mentioned_once(
     lock: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
@@ -95,8 +103,9 @@ def test_a_lock_that_cannot_be_had_is_mentioned_once(
         stand_in(lock.parent, "echo Failed to inhibit: Access denied >&2; exit 1")
     elif cause == "No such file":
         monkeypatch.setenv("PATH", str(lock.parent / "empty"))
-    elif cause == "WSL":
-        monkeypatch.setattr(platform, "release", lambda: "5.15.167.4-microsoft-standard-WSL2")
+    elif cause == "Windows refused":
+        monkeypatch.setattr(platform, "release", lambda: WSL)
+        stand_in(lock.parent, "echo Windows refused >&2; exit 1", ("powershell.exe",))
     else:
         stand_in(lock.parent, "exec sleep 600")
         monkeypatch.setattr(awake, "GRANT_S", 0.01)

@@ -1,0 +1,49 @@
+"""Asks Windows about what Linux cannot see under WSL, where it is a virtual machine."""
+
+import os
+import platform
+import re
+import shutil
+import subprocess
+from functools import cache
+from pathlib import Path
+
+ROOT = Path("/")
+ANSWER_S = 3.0
+
+MORE_MEMORY = (
+    "give WSL more than its default of half the PC's memory: set `memory=` under `[wsl2]` in "
+    "%UserProfile%\\.wslconfig, then run `wsl --shutdown`"
+)
+
+_DISTRIBUTIONS = r"HKCU\Software\Microsoft\Windows\CurrentVersion\Lxss"
+_PROGRAM_FOLDERS = ("mnt/c/Windows/System32", "mnt/c/Windows/System32/WindowsPowerShell/v1.0")
+
+
+def is_wsl() -> bool:
+    return "microsoft" in platform.release().lower()
+
+
+def program(name: str) -> str:
+    """Finds a program of Windows, also in a service, whose PATH lacks their folders."""
+    folders = [*os.get_exec_path(), *(str(ROOT / each) for each in _PROGRAM_FOLDERS)]
+    return shutil.which(name, path=os.pathsep.join(folders)) or name
+
+
+@cache
+def host_drives() -> list[Path]:
+    """The mounted drives that hold a distribution's virtual disk; C: if Windows does not say."""
+    listing = ask("reg.exe", "query", _DISTRIBUTIONS, "/s", "/v", "BasePath")
+    letters = re.findall(r"\b([a-z]):\\", listing.lower()) or ["c"]
+    return [drive for each in letters if (drive := ROOT / "mnt" / each).is_mount()]
+
+
+def ask(name: str, *arguments: str) -> str:
+    """Returns a program's output, or nothing if it is missing or silent. Blocks."""
+    try:
+        done = subprocess.run(
+            [program(name), *arguments], input=b"", capture_output=True, timeout=ANSWER_S
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.decode(errors="replace").strip()
