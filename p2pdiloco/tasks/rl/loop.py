@@ -3,9 +3,15 @@
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
 has a newer reference than the others.
+
+From protocol 8 on, two rules make the mean of the learners' updates that of one trainer. Adam
+divides by the gradient's noise, which for 1/M of the episodes is sqrt(M) times larger, so the rate
+is multiplied by sqrt(M). And the schedule counts a learner's own updates: Adam's first ones have
+full length whatever the gradient, so steps without advantages must not use up the warm-up.
 """
 
 import copy
+import math
 from collections.abc import Sequence
 
 import torch
@@ -23,6 +29,9 @@ from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco.tasks.rl.shares import Part, Shares
 from p2pdiloco.tasks.rl.step import Gradient, accumulate
 
+RATE_FACTOR_MAX = 4.0
+"""That of 16 equal shares. A learner's later steps start from where its first has taken it."""
+
 
 def shares_of(spec: RunSpec) -> Shares:
     """Returns an empty queue of shares."""
@@ -34,7 +43,8 @@ def shares_of(spec: RunSpec) -> Shares:
 
 
 class RlLoop(FittedLoop):
-    """The GRPO loop. Dropout is off, as it was when the episodes were rolled out."""
+    """The GRPO loop. Dropout is off, as it was when the episodes were rolled out. Its `cursor`
+    counts the steps that had a gradient."""
 
     def __init__(
         self,
@@ -59,6 +69,9 @@ class RlLoop(FittedLoop):
         self._reference_steps = rl_of(spec).reference_steps
         self._reference: torch.nn.Module | None = None
         self._reference_period: int | None = None
+        self._counts_updates = spec.needs_protocol_8
+        self._scales_rate = spec.needs_protocol_8 and spec.sync.merge == "mean"
+        self._num_trajectories = rl_of(spec).num_groups * rl_of(spec).group_size
         limits = limits_of(spec)
         self._num_tokens_max = min(limits.turns_max * limits.answer_tokens_max, limits.tokens_max)
 
@@ -68,7 +81,12 @@ class RlLoop(FittedLoop):
         part = self.shares.take()
         if self._loss_rules.kl_weight and not self.steps[0]:
             self._update_reference()
+        if self._counts_updates:
+            self.follow(self.cursor)
         self._begin_step()
+        if self._scales_rate and part.share_size:
+            num_shares = self._num_trajectories / part.share_size
+            self.learning_rate *= min(math.sqrt(num_shares), RATE_FACTOR_MAX)
         if not part.chosen:
             self.count_step(part.num_tokens)
             self.shares.record_step(part, None)
@@ -76,7 +94,9 @@ class RlLoop(FittedLoop):
         totals = totals_of(part.chosen, self._num_tokens_max)
         gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
         num_tokens = self._end_step(part.num_tokens)
-        if not num_tokens:
+        if num_tokens:
+            self.cursor += 1
+        else:
             self.count_step(0)
         self.shares.record_step(part, gradient if num_tokens else None)
         return StepResult(gradient.loss, num_tokens)

@@ -49,6 +49,8 @@ class Part:
     chosen: Sequence[Weighted]
     alike: Sequence[Episode]
     """Episodes of groups with equal rewards, which yield no gradient."""
+    share_size: int = 0
+    """The number of episodes in all parts of its share."""
 
     @property
     def num_tokens(self) -> int:
@@ -180,7 +182,7 @@ class Shares:
             stride = slice(first, None, self._inner_steps)
             ends = (len(selection.chosen) * n // self._inner_steps for n in (first, first + 1))
             chosen = selection.chosen[slice(*ends) if self._keeps_groups else stride]
-            yield Part(chosen, selection.alike[stride])
+            yield Part(chosen, selection.alike[stride], len(share.episodes))
 
     def _groups(self, share: _Share) -> Iterator[list[Episode]]:
         ordered = sorted(share.episodes, key=lambda episode: episode.trajectory)

@@ -12,6 +12,7 @@ from rollout_builders import small_model
 
 from p2pdiloco.models.presets import embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.pacing.schedule import Rules
 from p2pdiloco.spec import InnerSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
@@ -43,10 +44,10 @@ def episodes() -> list[Episode]:
     return [replace(e, reward=float(e.trajectory % 2)) for e in made]
 
 
-def make_loop(**rl: float) -> tuple[RlLoop, Shares]:
+def make_loop(spec: RunSpec = SPEC, /, **rl: float) -> tuple[RlLoop, Shares]:
     model = small_model().requires_grad_()
     fragments = plan_fragments(parameter_shapes(model), 1, embedding_names(model))
-    spec = SPEC.model_copy(update={"rl": RL.model_copy(update=rl)})
+    spec = spec.model_copy(update={"rl": RL.model_copy(update=rl)})
     shares = shares_of(spec)
     shares.set_version(0)
     return RlLoop(model, shares, spec, fragments), shares
@@ -153,3 +154,41 @@ def test_muon_learns_from_episodes_too(episodes: list[Episode]) -> None:
     before = loop.model.get_parameter(name).clone()
     assert loop.step().tokens
     assert (loop.model.get_parameter(name) - before).norm() > 0
+
+
+def with_rules(rules: Rules, warmup_steps: int = 0) -> RunSpec:
+    sync = SPEC.sync.model_copy(update={"rules": rules, "merge": "mean"})
+    inner = SPEC.inner.model_copy(update={"warmup_steps": warmup_steps})
+    return SPEC.model_copy(update={"sync": sync, "inner": inner})
+
+
+@pytest.mark.parametrize(
+    ("rules", "num_groups", "factor"), [("0.3", 8, 1), ("0.4", 2, 1), ("0.4", 8, 2), ("0.4", 99, 4)]
+)
+def test_a_learner_with_a_part_of_the_step_goes_further_by_its_root(
+    episodes: list[Episode], rules: Rules, num_groups: int, factor: float
+) -> None:
+    loop, shares = make_loop(with_rules(rules), num_groups=num_groups)
+    shares.add(0, episodes)
+    before = values_of(loop)
+    loop.step()
+    assert np.abs(values_of(loop) - before).max() == pytest.approx(factor * 1e-2, rel=1e-3)
+
+
+@pytest.mark.parametrize(("rules", "rates"), [("0.3", [1e-2, 1e-2]), ("0.4", [7.5e-3, 1e-2])])
+def test_steps_without_advantages_leave_the_warm_up_for_later_also_across_a_restart(
+    episodes: list[Episode], rules: Rules, rates: list[float], tmp_path: Path
+) -> None:
+    def rates_of(loop: RlLoop, step: int, share: list[Episode]) -> Iterator[float]:
+        loop.shares.set_version(step)
+        loop.shares.add(step, [replace(episode, step=step) for episode in share])
+        for _ in range(2):
+            loop.step()
+            yield loop.learning_rate
+
+    first, later = (make_loop(with_rules(rules, 4), lag_max=2)[0] for _ in range(2))
+    assert list(rates_of(first, 0, episodes)) == pytest.approx([2.5e-3, 5e-3])
+    list(rates_of(first, 1, [replace(episode, reward=0.0) for episode in episodes]))
+    first.save(tmp_path / "inner")
+    later.load(tmp_path / "inner")
+    assert list(rates_of(later, 2, episodes)) == pytest.approx(rates)
