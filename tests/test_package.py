@@ -71,6 +71,28 @@ def test_a_library_whose_private_parts_we_use_ends_at_the_tested_minor(name: str
     assert tested in allowed and f"{tested.major}.{tested.minor + 1}" not in allowed
 
 
+@pytest.mark.parametrize(
+    ("system", "machine", "release", "has_wheel"),
+    [
+        ("linux", "x86_64", "5.15.167.4-microsoft-standard-WSL2", True),
+        ("linux", "aarch64", "6.6.51+rpt-rpi-v8", True),
+        ("linux", "ppc64le", "6.1.0", False),
+        ("darwin", "arm64", "21.6.0", False),
+        ("darwin", "arm64", "22.6.0", False),
+        ("darwin", "arm64", "23.0.0", True),
+        ("darwin", "arm64", "25.1.0", True),
+        ("darwin", "x86_64", "24.1.0", False),
+    ],
+)
+def test_bitsandbytes_is_required_exactly_where_it_has_wheels(
+    system: str, machine: str, release: str, has_wheel: bool
+) -> None:
+    marker = next(each for each in REQUIREMENTS if each.name == "bitsandbytes").marker
+    version = f"Darwin Kernel Version {release}: Mon" if system == "darwin" else "#1 SMP"
+    facts = {"sys_platform": system, "platform_machine": machine, "platform_version": version}
+    assert marker and marker.evaluate(facts) == has_wheel
+
+
 def test_the_pins_are_versions_that_users_may_get() -> None:
     assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
 
