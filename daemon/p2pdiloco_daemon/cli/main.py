@@ -17,6 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.libraries import keep_no_kernels
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
@@ -54,8 +55,7 @@ _OUTPUT_ERRORS = "p2pdiloco-output"
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Returns the exit code: 0 for success, 1 for a failure, 2 for invalid input."""
-    # transformers imports torch's compiler, which would create an unused cache directory.
-    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.sep)
+    keep_no_kernels()
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
     limit_kernel_caches()
     _reset_inherited_state()

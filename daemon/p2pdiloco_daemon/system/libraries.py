@@ -7,26 +7,40 @@ from pathlib import Path
 from typing import NoReturn
 
 KERNELS_NAME = "compiled-kernels"
-"""The cache of `--compile` and of vLLM in the node's directory."""
+"""The cache of `--compile`, bitsandbytes and vLLM in the node's directory."""
+NO_CACHE = os.sep
+"""torch creates its cache's directory on import, so a command names one that exists."""
 _KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
+
+
+def keep_no_kernels() -> None:
+    """Leaves this process and its children without a cache, unless the user has named one."""
+    os.environ.setdefault(_KERNELS_VARIABLE, NO_CACHE)
 
 
 def quiet_libraries() -> None:
     """Leaves errors, and on a terminal progress bars. What they warn of, we check ourselves.
-    Also keeps them from downloading kernels."""
-    from transformers.utils import logging  # imported late: it takes seconds
+    Also keeps them from downloading kernels, and from compiling any without a cache."""
+    import torch  # imported late: both take seconds
+    from transformers.utils import logging
 
     logging.set_verbosity_error()
     getLogger("bitsandbytes").setLevel(ERROR)  # peft imports it, also in runs without 4 bits
     if not sys.stderr.isatty():
         logging.disable_progress_bar()
     _refuse_hub_kernels()
+    if os.environ.get(_KERNELS_VARIABLE) == NO_CACHE:
+        # bitsandbytes would try to compile at each call, fail, and hide that.
+        torch.compiler.set_stance("force_eager")
 
 
 def keep_kernels_in(directory: Path) -> None:
     """Has compiled code cached in a node's directory, unless the user has named another place."""
-    if os.environ.get(_KERNELS_VARIABLE, os.sep) == os.sep:  # the command's stand-in for none
+    import torch
+
+    if os.environ.get(_KERNELS_VARIABLE, NO_CACHE) == NO_CACHE:
         os.environ[_KERNELS_VARIABLE] = str(directory / KERNELS_NAME)
+        torch.compiler.set_stance("default")
     os.environ.setdefault("VLLM_CACHE_ROOT", str(directory / KERNELS_NAME / "vllm"))
 
 

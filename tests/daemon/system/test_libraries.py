@@ -1,12 +1,19 @@
-"""A process that loads models downloads no kernels, whichever library asks for one."""
+"""A process that loads models downloads no kernels, whichever library asks for one, and
+compiles only with a cache."""
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 SCRIPT = """
 import sys
+from pathlib import Path
+
+from p2pdiloco_daemon.system.libraries import keep_kernels_in, keep_no_kernels, quiet_libraries
+
+keep_no_kernels()
 
 import p2pdiloco_daemon.cli.export
 import p2pdiloco_daemon.doctor.device_process
@@ -16,7 +23,6 @@ import p2pdiloco_daemon.learner.process
 import p2pdiloco_daemon.preflight.trial
 import p2pdiloco_daemon.provision.first_states_process
 import p2pdiloco_daemon.rl.worker.process
-from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 assert "bitsandbytes" not in sys.modules, "its import may fetch a kernel, so that must come later"
 quiet_libraries()
@@ -29,13 +35,35 @@ for library in (kernels, hub_kernels):
         library.get_kernel("kernels-community/rwkv", version=1)
     except ImportError as error:
         print(error)
+
+import torch
+from bitsandbytes.backends.mps import ops
+
+ops._kernel_load_failed = False  # as on macOS 26
+sys.settrace(lambda frame, *_: print("Mac") if frame.f_code.co_name == "refuse" else None)
+ops._get_kernel()
+sys.settrace(None)
+
+is_compiled = torch.compile(lambda x: x + torch.compiler.is_compiling(), backend="eager")
+print("compiles without a cache:", is_compiled(torch.tensor(0)).item())
+keep_kernels_in(Path(sys.argv[1]))
+print("compiles with one:", is_compiled(torch.tensor(0)).item())
 """
 
 
 @pytest.mark.slow
-def test_a_kernel_from_the_hub_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_kernel_is_downloaded_or_compiled_without_a_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TORCHINDUCTOR_CACHE_DIR", raising=False)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.setenv("USE_HUB_KERNELS", "YES")
-    done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-c", SCRIPT, tmp_path], capture_output=True, text=True)
     refusal = "p2pdiloco runs no code from the hub, such as the kernel kernels-community/rwkv"
-    assert done.stdout.splitlines() == [refusal, refusal], done.stderr
+    assert done.stdout.splitlines() == [
+        refusal,
+        refusal,
+        "Mac",
+        "compiles without a cache: 0",
+        "compiles with one: 1",
+    ], done.stderr
