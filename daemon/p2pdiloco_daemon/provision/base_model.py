@@ -3,6 +3,9 @@
 import asyncio
 from pathlib import Path
 
+from rich.filesize import decimal
+
+from p2pdiloco.display import rough_duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import listed
@@ -11,6 +14,9 @@ from p2pdiloco_daemon.provision.hub_files import HubFetcher, is_weights, matchin
 from p2pdiloco_daemon.provision.peers import PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
+
+HOME_UPLINK_MBIT_S = 20
+"""For an estimate before any peer has sent a byte."""
 
 _NO_HUB = "the run names no repository on the hub"
 
@@ -50,9 +56,12 @@ class BaseFetcher:
 
     async def fetch(self) -> None:
         """Gets what is still missing; raises as `PeerFetcher.fetch` does."""
-        for file in self._store.missing(self._files):
+        missing = self._store.missing(self._files)
+        for file in missing:
             obstacle = await self._hub.fetch(file) if self._hub else _NO_HUB
             if obstacle:
+                if self._hub and self._hub.is_gated:
+                    obstacle += f". {_why_log_in(sum(each.num_bytes for each in missing))}"
                 self._tell(file, f"from peers, because {obstacle}")
                 await self._peers.fetch(file)
         if self._files and self._report.files.base_source is None:
@@ -61,3 +70,11 @@ class BaseFetcher:
     def _tell(self, file: RunFile, source: str) -> None:
         if is_weights(file):
             self._report.set_base_source(source)
+
+
+def _why_log_in(num_bytes: int) -> str:
+    wait = rough_duration(8e-6 * num_bytes / HOME_UPLINK_MBIT_S)
+    return (
+        f"A peer with an uplink of {HOME_UPLINK_MBIT_S} Mbit/s needs {wait} for the "
+        f"{decimal(num_bytes)}. The hub is usually faster, and is asked again for each file"
+    )

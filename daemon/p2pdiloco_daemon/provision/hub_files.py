@@ -43,6 +43,8 @@ class HubFetcher:
         self, hub: HubSource, store: FileStore, report: ProvisionReport, throttle: Throttle
     ) -> None:
         self._hub, self._store, self._report, self._throttle = hub, store, report, throttle
+        self.is_gated = False
+        """Whether the hub has refused this user."""
         self._now = asyncio.get_running_loop().time
         self._failing_since: float | None = None
         self._has_answered = False
@@ -80,6 +82,7 @@ class HubFetcher:
                 break
             obstacle = f"the hub did not give {name} ({refusal.reason})"
             if refusal.status in (401, 403):
+                self.is_gated = True
                 return f"{obstacle}; {advice_for_gated(name)}"
             wait_s = max(pause_s, refusal.retry_after_s)
             self._has_answered |= refusal.status is not None

@@ -75,7 +75,11 @@ def test_a_pause_beyond_the_patience_is_spent_with_the_peers(swarm: Swarm, hub: 
 
 
 @pytest.mark.parametrize(
-    ("token", "told"), [("", "accept its licence.*hf auth login"), (TOKEN, "^from the hub")]
+    ("token", "told"),
+    [
+        ("", "accept its licence.*hf auth login.*20 Mbit/s needs 1 s for the 5.*faster"),
+        (TOKEN, "^from the hub"),
+    ],
 )
 def test_a_gated_model_says_what_to_do(
     swarm: Swarm, hub: LocalHub, monkeypatch: pytest.MonkeyPatch, token: str, told: str
