@@ -15,6 +15,7 @@ memory_check    Checks the free memory against the estimates that `join` uses.
 network_check   Checks first peer, clock, reach and upload, by a visit or a node's status.
 python_check    Checks that this Python suits a node.
 sample_runs     A run of each task, with random weights and made-up data.
+system_check    Checks for settings of WSL and macOS that keep a node from its local network.
 target          Reads the doctor's target: an invite, a node's directory, a running node.
 torch_check     Checks that torch loads and that its device computes.
 torch_process   The child that takes a training step on the device that `join` would use.

@@ -18,6 +18,7 @@ from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
 from p2pdiloco_daemon.doctor.network_check import CHECKS, network_findings, skipped
 from p2pdiloco_daemon.doctor.python_check import Interpreter, python_finding
+from p2pdiloco_daemon.doctor.system_check import system_findings
 from p2pdiloco_daemon.doctor.target import Target, run_finding
 from p2pdiloco_daemon.doctor.torch_check import (
     TorchReport,
@@ -58,6 +59,7 @@ def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
         report = _visit(target, choices.listen, has_torch=bool(proof or torch.version))
         spec = spec or report.spec
         yield from network_findings(target, report)
+    yield from system_findings()
     memory = Memory(
         free_bytes=free_bytes,
         total_bytes=total_host_bytes(),

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from p2pdiloco.errors import install_command
 from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS, fastest_precision
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
@@ -46,7 +47,8 @@ RUNS = {
 def try_part(part: str, device: str, folder: Path) -> Finding:
     """Builds the part's run in an empty folder, and tries it."""
     if part == "4bit" and find_spec("bitsandbytes") is None:
-        return Finding(part, Level.SKIPPED, "bitsandbytes is not installed")
+        advice = f"on Linux, or macOS 14 or later: {install_command('bitsandbytes')}"
+        return Finding(part, Level.WARNING, "bitsandbytes is not installed", advice)
     run = sample_runs.build(RUNS[part], folder)
     if part == "speed":
         return _speed_finding(device, measure_speed(run, device))

@@ -1,4 +1,4 @@
-"""What a user of WSL is told. Scripts and folders stand in for Windows."""
+"""What a user of WSL or a Mac is told. Scripts and folders stand in for both systems."""
 
 import platform
 import shutil
@@ -8,10 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.doctor.disk_check import disk_finding, examine_disk
 from p2pdiloco_daemon.doctor.finding import Level
+from p2pdiloco_daemon.doctor.system_check import system_findings
+from p2pdiloco_daemon.limits import resources
+from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from tests.daemon.limits.test_estimates import SPEC, join
 
 GB = 10**9
 FREE = {"c": 2 * GB, "d": 300 * GB}
@@ -72,3 +77,32 @@ def test_the_doctor_names_a_full_windows_drive(root: Path) -> None:
     finding = disk_finding(examine_disk(root / "node"), 20 * GB)
     assert finding.level is Level.PROBLEM and finding.text.startswith("2.0 GB free")
     assert "Windows drive" in str(finding.advice)
+
+
+def test_a_lack_of_memory_names_the_setting(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: 0)
+    with pytest.raises(UserError, match=r"`memory=` .*\.wslconfig"):
+        join(root, "cpu")
+    with pytest.raises(UserError, match=r"`memory=` .*\.wslconfig"):
+        resources.require_resources_to_follow(SPEC, root)
+
+
+@pytest.mark.parametrize("mode", ["nat", "mirrored", None])
+def test_the_doctor_says_that_nat_hides_a_vpn(root: Path, mode: str | None) -> None:
+    if mode:
+        stand_in(root / "wslinfo", mode)
+    told = ["VPN" in each.text and "mirrored" in str(each.advice) for each in system_findings()]
+    assert told == ([True] if mode == "nat" else [])
+
+
+@pytest.mark.parametrize(("release", "is_told"), [("14.7", False), ("15.1", True), ("26.0", True)])
+def test_the_doctor_warns_a_mac_with_a_service_of_the_lan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str, is_told: bool
+) -> None:
+    monkeypatch.setattr(platform, "release", lambda: "24.1.0")
+    monkeypatch.setattr(platform, "mac_ver", lambda: (release, ("", "", ""), "arm64"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert not list(system_findings())
+    Launchd().path.parent.mkdir(parents=True)
+    Launchd().path.touch()
+    assert any("LC_UUID" in each.text for each in system_findings()) == is_told
