@@ -2,7 +2,8 @@
 
 P2PDilocoError
 ├── UserError      what the person typed or wrote is wrong; shown as one sentence, exit code 2
-│   └── DirectoryInUseError   another daemon has locked the directory
+│   ├── DirectoryInUseError   another daemon has locked the directory
+│   └── NotConvertibleError   a model that only llama.cpp's own converter may write as GGUF
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
 ├── ServiceError   systemd or launchd did not do what it was asked
@@ -29,6 +30,10 @@ class UserError(P2PDilocoError):
 
 class DirectoryInUseError(UserError):
     """Another daemon has locked the directory."""
+
+
+class NotConvertibleError(UserError):
+    """A model that only llama.cpp's own converter may write as GGUF."""
 
 
 class StoreError(P2PDilocoError):

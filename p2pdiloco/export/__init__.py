@@ -7,6 +7,7 @@ gguf_vocabulary  Writes a tokenizer in GGUF's terms.
 modelfile        Writes Ollama's Modelfile: chat template, stop tokens and sampling.
 origin           Keeps a run's original checkpoint files, so any member can export them.
 settings         Writes the JSON files of an export.
+streaming        Gives an export the tensors of a model whose frozen base stays in its files.
 tensor_names     Maps a checkpoint's tensor names to the model's, as transformers does.
 weights          Writes a model with its original checkpoint's names, shards and settings.
 """

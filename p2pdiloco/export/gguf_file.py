@@ -4,7 +4,9 @@ The package `gguf` has the format, the names of the tensors and the quantizer. T
 list of architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from math import prod
 from pathlib import Path
 
 import gguf
@@ -12,16 +14,19 @@ import torch
 from gguf import GGMLQuantizationType, GGUFWriter
 from safetensors.torch import load_file
 from torch import Tensor
-from transformers import PretrainedConfig, PreTrainedModel
+from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
+from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, write_modelfile
 from p2pdiloco.export.settings import editing, has_tokenizer
+from p2pdiloco.export.tensor_names import joined
 from p2pdiloco.models.checkpoint import load_checkpoint, loading
 from p2pdiloco.models.loader import load_model
+from p2pdiloco.models.run_model import BlocksOf, in_memory
 
 ARCHITECTURES = {
     "llama": gguf.MODEL_ARCH.LLAMA,
@@ -45,35 +50,50 @@ _ADVICE = "export without --gguf, and give that folder to llama.cpp's convert_hf
 def require_architecture(model_type: str) -> None:
     """Refuses an unsupported architecture. `model_type` is that of the text model."""
     if model_type not in ARCHITECTURES:
-        raise UserError(
+        raise NotConvertibleError(
             f"--gguf writes the architectures {', '.join(ARCHITECTURES)}, and this model is "
             f"{model_type}; {_ADVICE}"
         )
 
 
-def write_gguf(source: Path, folder: Path, name: str, kind: str) -> list[str]:
-    """Writes `name`-`kind`.gguf and a Modelfile, from the export in `source`. Returns warnings."""
-    model, tokenizer = _load(source), load_tokenizer(str(source))
+def write_gguf(
+    source: Path,
+    folder: Path,
+    name: str,
+    kind: str,
+    merged: tuple[PreTrainedModel, BlocksOf] | None = None,
+    progress: Progress = lambda *_: None,
+) -> list[str]:
+    """Writes `name`-`kind`.gguf and the Modelfiles, from the export in `source`. That needs no
+    weights if they are given as `merged`. `progress` hears 0 first. Returns warnings."""
+    (model, blocks_of), tokenizer = (
+        merged or (_load(source), in_memory),
+        load_tokenizer(str(source)),
+    )
     config, path = model.config.get_text_config(), folder / f"{name}-{kind}.gguf"
     require_architecture(config.model_type)
-    writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
-    writer.add_name(name)
-    writer.add_file_type(_TYPES[kind][1])
-    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    ends = end_tokens_of(tokenizer, model.generation_config)
-    try:
+    settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
+    ends = end_tokens_of(tokenizer, settings)
+
+    def write(types: Mapping[str, GGMLQuantizationType]) -> list[str]:
+        writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
+        writer.add_name(name)
+        writer.add_file_type(_TYPES[kind][1])
+        writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         _add_sizes(writer, config)
         add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
-        for tensor_name, tensor in _tensors(model):
-            _add_tensor(writer, tensor_name, tensor, _TYPES[kind][0])
-        writer.write_header_to_file()
-        writer.write_kv_data_to_file()
-        writer.write_tensors_to_file()
-    except UserError as error:
-        raise UserError(f"this model cannot be written as GGUF: {error}; {_ADVICE}") from error
-    finally:
-        writer.close()
-    warnings = write_modelfile(path, tokenizer, model.generation_config)
+        return _write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
+
+    try:
+        shapes = {n: joined(each).shape for n, each in _tensors(model, lambda t: [t.to("meta")])}
+        types = {n: _type(n, shapes[n], _TYPES[kind][0]) for n in shapes}
+        if overflowing := write(types):
+            path.unlink()
+            write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
+    except NotConvertibleError as error:
+        message = f"this model cannot be written as GGUF: {error}; {_ADVICE}"
+        raise NotConvertibleError(message) from error
+    warnings = write_modelfile(path, tokenizer, settings)
     if config is not model.config:
         warnings.append(
             "the GGUF file has the text model alone, without towers for images or sound"
@@ -156,7 +176,7 @@ def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
         if kind == "yarn":
             writer.add_rope_scaling_orig_ctx_len(rope["original_max_position_embeddings"])
     elif kind != "default" and (kind, config.model_type) != ("llama3", "llama"):
-        raise UserError(f"--gguf does not know its RoPE scaling, {rope}")
+        raise NotConvertibleError(f"--gguf does not know its RoPE scaling, {rope}")
 
 
 def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
@@ -176,34 +196,40 @@ def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
 def _require(config: PretrainedConfig, **expected: object) -> None:
     for key, value in expected.items():
         if (found := getattr(config, key)) != value:
-            raise UserError(f"its {key} is {found!r:.80}, and llama.cpp assumes {value!r:.80}")
+            raise NotConvertibleError(
+                f"its {key} is {found!r:.80}, and llama.cpp assumes {value!r:.80}"
+            )
 
 
 def _head_size(config: PretrainedConfig) -> int:
     return int(getattr(config, "head_dim", 0) or config.hidden_size // config.num_attention_heads)
 
 
-def _tensors(model: PreTrainedModel) -> Iterator[tuple[str, Tensor]]:
-    """Yields the model's tensors under their GGUF names."""
+def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str, Iterable[Tensor]]]:
+    """Yields the model's tensors under their GGUF names. Embedding and head stay in blocks."""
     config, decoder = model.config.get_text_config(), model.get_decoder()
     names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
     if config.model_type == "gpt2":
         decoder, prefix = model.transformer, "transformer."
     else:
         prefix = "model."
+    embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
+    yield "token_embd.weight", blocks_of(embedding)
     for own, parameter in decoder.named_parameters():
+        if parameter is embedding:
+            continue
         module = decoder.get_submodule(own.rpartition(".")[0])
-        for name, tensor in _converted(prefix + own, parameter.detach(), module, config):
+        for name, tensor in _converted(prefix + own, joined(blocks_of(parameter)), module, config):
             if (found := names.get_name(name, try_suffixes=(".weight", ".bias"))) is None:
-                raise UserError(f"llama.cpp has no place for its tensor {own}")
-            yield found, tensor
-    head = model.get_output_embeddings().weight
-    if head is not model.get_input_embeddings().weight:
-        yield "output.weight", head.detach()
+                raise NotConvertibleError(f"llama.cpp has no place for its tensor {own}")
+            yield found, [tensor]
+    if head is not embedding:
+        yield "output.weight", blocks_of(head)
     if getattr(config, "rope_parameters", {}).get("rope_type") == "llama3":
         steps = torch.arange(0, _head_size(config), 2) / _head_size(config)
         unscaled = config.rope_parameters["rope_theta"] ** -steps
-        yield "rope_freqs.weight", unscaled / decoder.rotary_emb.inv_freq
+        scaled = type(decoder.rotary_emb)(config).inv_freq  # a skeleton's has no values
+        yield "rope_freqs.weight", [unscaled / scaled]
 
 
 def _converted(
@@ -220,16 +246,45 @@ def _converted(
         halves = torch.unflatten(tensor, 0, (-1, 2, _head_size(config) // 2))
         yield name, halves.transpose(1, 2).flatten(0, 2)
     elif kind == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
-        yield name, tensor + 1
+        yield name, tensor.float() + 1
     else:
         yield name, tensor.T if isinstance(module, Conv1D) and tensor.ndim == 2 else tensor
 
 
-def _add_tensor(writer: GGUFWriter, name: str, tensor: Tensor, kind: GGMLQuantizationType) -> None:
-    if tensor.ndim == 1 or name.endswith(_KEPT_IN_FLOAT32):
-        kind = GGMLQuantizationType.F32
-    elif tensor.shape[-1] % gguf.GGML_QUANT_SIZES[kind][0]:  # its rows are not whole blocks
-        kind = GGMLQuantizationType.F16
-    if kind == GGMLQuantizationType.F16 and not tensor.half().isfinite().all():
-        kind = GGMLQuantizationType.F32
-    writer.add_tensor(name, gguf.quantize(tensor.contiguous().numpy(), kind), raw_dtype=kind)
+def _type(name: str, shape: torch.Size, kind: GGMLQuantizationType) -> GGMLQuantizationType:
+    if len(shape) == 1 or name.endswith(_KEPT_IN_FLOAT32):
+        return GGMLQuantizationType.F32
+    has_whole_blocks = shape[-1] % gguf.GGML_QUANT_SIZES[kind][0] == 0
+    return kind if has_whole_blocks else GGMLQuantizationType.F16
+
+
+def _write_file(
+    writer: GGUFWriter,
+    shapes: Mapping[str, torch.Size],
+    types: Mapping[str, GGMLQuantizationType],
+    tensors: Iterable[tuple[str, Iterable[Tensor]]],
+    progress: Progress,
+) -> list[str]:
+    """Returns the tensors that float16 cannot hold. The writer itself takes only whole tensors."""
+    sizes = {n: prod(gguf.quant_shape_to_byte_shape(shapes[n], types[n])) for n in shapes}
+    for name in shapes:
+        writer.add_tensor_info(name, shapes[name], None, sizes[name], types[name])
+    progress(done := 0, total := sum(sizes.values()))
+    with closing(writer):
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+    overflowing = []
+    with writer.path.open("ab") as file:
+        for name, blocks in tensors:
+            writer.write_padding(file, file.tell())
+            for block in blocks:
+                is_half = types[name] == GGMLQuantizationType.F16
+                values = (block.half() if is_half else block.float()).contiguous()
+                if is_half and not torch.stack(values.aminmax()).isfinite().all():
+                    overflowing.append(name)
+                progress(
+                    done := done + file.write(gguf.quantize(values.numpy(), types[name])), total
+                )
+        writer.write_padding(file, file.tell())
+    return overflowing

@@ -11,7 +11,7 @@ from typing import Any
 from gguf import GGUFWriter, TokenType
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotConvertibleError
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
 _REST = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -34,12 +34,12 @@ def add_vocabulary(
     end_tokens: Sequence[int],
     adds_bos: bool,
 ) -> None:
-    """Adds the tokenizer to the file; `size` is the number of embeddings. Raises UserError."""
+    """Adds the tokenizer to the file; `size` is the number of embeddings."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
     if (model := parts["model"])["type"] != "BPE":
-        raise UserError(f"its tokenizer is {model['type']}, and --gguf writes only BPE")
+        raise NotConvertibleError(f"its tokenizer is {model['type']}, and --gguf writes only BPE")
     known = {index: token for token, index in tokenizer.get_vocab().items()}
     tokens = [known.get(index, f"[PAD{index}]") for index in range(size)]
     merges = [pair.split(" ") if isinstance(pair, str) else pair for pair in model["merges"]]
@@ -100,7 +100,7 @@ def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
             found.append(step.get("pattern", {}).get("Regex", step["type"]))
     name = SPLITS.get(tuple(found)) if has_merges else "gpt-2"
     if name is None or not is_byte_level:
-        raise UserError("its tokenizer splits text in a way that --gguf does not know")
+        raise NotConvertibleError("its tokenizer splits text in a way that --gguf does not know")
     return name
 
 

@@ -13,6 +13,9 @@ from pathlib import Path
 from jinja2 import TemplateError
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
+FOUR_BITS = "q4_k_m"
+"""The type of llama-quantize that Ollama's own models have."""
+
 _SYSTEM, _USER, _ANSWER = "Sxq0", "Uxq{}", "Axq{}"
 
 
@@ -56,18 +59,25 @@ class Frame:
 def write_modelfile(
     weights: Path, tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
 ) -> list[str]:
-    """Writes the Modelfile beside the GGUF file. Returns warnings."""
+    """Writes the Modelfile beside the GGUF file, and one for that file in 4 bits. Returns
+    warnings."""
     template, warnings = _template(tokenizer) if tokenizer.chat_template else ("{{ .Prompt }}", [])
-    lines = [f"FROM ./{weights.name}"]
-    lines += [f'TEMPLATE """{template}"""'] if template else []
+    lines = [f'TEMPLATE """{template}"""'] if template else []
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.strip() and '"' not in stop]
     for key in ("temperature", "top_k", "top_p", "min_p"):
         if (value := getattr(settings, key)) is not None:
             lines.append(f"PARAMETER {key} {value}")
     lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")  # Ollama: 1.1
-    weights.with_name("Modelfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    for file, modelfile in ((weights, weights.with_name("Modelfile")), in_four_bits(weights)):
+        modelfile.write_text("\n".join([f"FROM ./{file.name}", *lines, ""]), encoding="utf-8")
     return warnings
+
+
+def in_four_bits(weights: Path) -> tuple[Path, Path]:
+    """Returns where llama-quantize is to write a GGUF file in 4 bits, and its Modelfile."""
+    name = weights.stem.rpartition("-")[0]
+    return weights.with_stem(f"{name}-{FOUR_BITS}"), weights.with_name(f"Modelfile.{FOUR_BITS}")
 
 
 def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig) -> list[int]:
@@ -102,8 +112,8 @@ def _template(tokenizer: PreTrainedTokenizerBase) -> tuple[str | None, list[str]
     if (frame := frame_of(tokenizer)) is None:
         return None, [
             (
-                "the chat template cannot be put into a Modelfile, so Ollama would guess one; add "
-                "a TEMPLATE to it. llama.cpp uses the template itself"
+                "the chat template cannot be put into a Modelfile, so an older Ollama would guess "
+                "one; add a TEMPLATE to it. llama.cpp uses the template itself"
             )
         ]
     differs = any(
@@ -118,7 +128,7 @@ def _template(tokenizer: PreTrainedTokenizerBase) -> tuple[str | None, list[str]
     return frame.in_go(), [
         (
             f"the Modelfile has the chat template without {' and '.join(lacks)}; llama.cpp uses "
-            "the template itself"
+            "the template itself, and so does Ollama 0.33 or later if that has tools or thinking"
         )
     ]
 

@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
 
+import torch
 from huggingface_hub import HfApi, hf_hub_download
 from huggingface_hub.errors import HTTPError  # type: ignore[attr-defined]
 from pydantic import BaseModel, Field, ValidationError
@@ -22,12 +23,14 @@ from transformers import PreTrainedModel
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
+from p2pdiloco.models.four_bit import unpacked
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
 
 ARCHIVE_FILE = "origin.zip"
 UNUSED_FILE = "unused.safetensors"
 TEMPLATES_FOLDER = "additional_chat_templates"
+FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 FILES_BYTES_MAX = 128 << 20
 """The limit for all small files together. The largest tokenizers take 40 MB."""
@@ -73,13 +76,14 @@ class Origin:
         self._archive = files.model / ARCHIVE_FILE
         self._has_archive = bool(listed(spec, f"model/{ARCHIVE_FILE}"))
         self._has_base = bool(listed(spec, "base/"))
-        has_unused = listed(spec, f"model/{UNUSED_FILE}")
-        self._unused = _tensors_in(files.model, [UNUSED_FILE] if has_unused else [])
         contents = self._contents()
         hub = spec.manifest and spec.manifest.hub
         self.repository = hub.repository if hub else contents.repository
         """Its name on the hub, if it came from there."""
         self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
+        states = (name.partition(".quant_state.") for name in self.tensors)
+        self.packed = {name for name, is_state, _ in states if is_state}
+        """The weights in 4 bits. The names of their scales begin with theirs."""
 
     def write_files(self, folder: Path, but: Collection[str] = ()) -> None:
         """Writes the files beside the weights as they came, `but` those with these patterns."""
@@ -98,11 +102,14 @@ class Origin:
             is_there = name in archive.namelist()
             return archive.read(name).decode(errors="replace") if is_there else None
 
-    def tensor(self, name: str) -> Tensor | None:
-        """Returns a tensor's original value, if this peer has it."""
-        if self._has_base and name in self.tensors:
-            return _read(self._files.base / self.tensors[name].file, name)
-        return _read(self._files.model / UNUSED_FILE, name) if name in self._unused else None
+    def tensor(self, name: str) -> Tensor:
+        """Reads a tensor of the base, or one that the model does not load, and unpacks it."""
+        path = self._files.base / self.tensors[name].file
+        path = path if self._has_base else self._files.model / UNUSED_FILE
+        if name not in self.packed:
+            return _read(path, name)
+        parts = (each for each in self.tensors if f"{each}.".startswith(f"{name}."))
+        return unpacked({n: _read(path, n) if n == name else self.tensor(n) for n in parts})[name]
 
     def _contents(self) -> _Contents:
         if not self._has_archive:
@@ -164,7 +171,7 @@ def matches(name: str, patterns: Iterable[str]) -> bool:
 def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:
     tensors = {}
     for name in names:
-        with safe_open(folder / name, "pt") as file:
+        with safe_open(folder / name, "pt", backend="pread") as file:
             for key in file.offset_keys():
                 dtype = file.get_slice(key).get_dtype()
                 tensors[key] = StoredTensor(file=Path(name).name, dtype=dtype)
@@ -172,7 +179,7 @@ def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:
 
 
 def _read(path: Path, name: str) -> Tensor:
-    with safe_open(path, "pt") as file:
+    with safe_open(path, "pt", backend="pread") as file:
         tensor: Tensor = file.get_tensor(name)
         return tensor
 

@@ -7,17 +7,39 @@ only a part of that, and less for a model that was built from its config, as a m
 import copy
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple
 
+import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import (
     WeightConverter,
     WeightRenaming,
+    dot_natural_key,
     rename_source_key,
     revert_weight_conversion,
 )
+
+from p2pdiloco.models.run_model import BlocksOf
+
+
+class Value(NamedTuple):
+    """A tensor that can be computed, in blocks of rows."""
+
+    shape: torch.Size
+    blocks: Callable[[], Iterable[Tensor]]
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> "Value":
+        return cls(tensor.shape, lambda: [tensor])
+
+
+def joined(blocks: Iterable[Tensor]) -> Tensor:
+    first, *more = blocks
+    return torch.cat([first, *more]) if more else first
 
 
 class TensorNames:
@@ -28,30 +50,52 @@ class TensorNames:
         self._model, self._stored = model, stored
         self._state: dict[str, Tensor] = model.state_dict(keep_vars=True)
         self._rules = get_model_conversion_mapping(model)
+        converters = (rule for rule in self._rules if isinstance(rule, WeightConverter))
+        self._converters = {each: rule for rule in converters for each in rule.source_patterns}
         self._renamed: dict[str, str] = {}
         """The model's name for each tensor that it loads as it is."""
-        loaded = {name for name in stored if self._follow(name)}
-        self.unused = [name for name in stored if not _is_part_of(name, loaded)]
+        self._fused = defaultdict[Tensor, list[tuple[str, str, str]]](list)
+        """For each other tensor of the model: its parts' new names, own names and patterns."""
+        loaded = {name for name in sorted(stored, key=dot_natural_key) if self._follow(name)}
+        self._sources = {self._state[own]: name for name, own in self._renamed.items()}
+        self.unused = [name for name in stored if not is_part_of(name, loaded)]
         """The checkpoint's tensors that the model does not load."""
 
-    def values(self, value_of: Callable[[Tensor], Tensor]) -> Iterator[tuple[str, Tensor]]:
+    def load(self, tensor: Tensor, read: Callable[[str], Iterable[Tensor]]) -> Iterator[Tensor]:
+        """Yields the blocks that transformers would load into a tensor of the model; none if the
+        checkpoint lacks it. `read` gives those of a stored name."""
+        if tensor in self._sources:
+            yield from read(self._sources[tensor])
+        elif parts := self._fused.get(tensor):
+            first, _, pattern = parts[0]
+            rule = copy.deepcopy(self._converters[pattern])
+            for own, name, pattern in parts:
+                rule.add_tensor(own, name, pattern, joined(read(name)))
+            made = rule.convert(first, model=self._model, config=self._model.config)
+            value = next(made[own] for own in made if self._state.get(own) is tensor)
+            yield value[0] if isinstance(value, list) else value
+
+    def values(self, blocks_of: BlocksOf) -> Iterator[tuple[str, Value]]:
         """Yields the values of the model's tensors in the checkpoint's form, and those that it
         lacks. Tensors that are fused or split are converted a layer at a time."""
         for name, own in self._renamed.items():
-            yield name, value_of(self._state[own]).detach()
-        seen = {id(self._state[own]) for own in self._renamed.values()}
-        layers = defaultdict[str, list[str]](list)
-        for name, tensor in self._state.items():
-            if id(tensor) not in seen:
-                seen.add(id(tensor))
-                layers[layer[0] if (layer := re.match(r".*?\.\d+\.", name)) else ""].append(name)
+            yield name, Value(self._state[own].shape, partial(blocks_of, self._state[own]))
         as_loaded = copy.copy(self._model)
         as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
+        seen, layers = set(self._sources), defaultdict[str, list[str]](list)
+        head = getattr(self._model.get_output_embeddings(), "weight", None)
+        for name, tensor in self._state.items():
+            if tensor is head and not (tensor in seen or tensor in self._fused):  # it was untied
+                (stored,) = revert_weight_conversion(as_loaded, {name: tensor})
+                yield stored, Value(tensor.shape, partial(blocks_of, tensor))
+            elif tensor not in seen:
+                layers[layer[0] if (layer := re.match(r".*?\.\d+\.", name)) else ""].append(name)
+            seen.add(tensor)
         for names in layers.values():
-            rest = {name: value_of(self._state[name]).detach() for name in names}
+            rest = {n: joined(blocks) for n in names if (blocks := [*blocks_of(self._state[n])])}
             for name, tensor in revert_weight_conversion(as_loaded, rest).items():
                 bare = name.removeprefix(f"{self._model.base_model_prefix}.")
-                yield bare if bare in self._stored else name, tensor.detach()
+                yield bare if bare in self._stored else name, Value.of(tensor)
 
     def _follow(self, name: str) -> bool:
         """Returns whether the model loads this tensor."""
@@ -63,10 +107,15 @@ class TensorNames:
             own, converter = name, None
         if own in self._state and converter is None:
             self._renamed[name] = own
+        elif own in self._state:
+            first, *_ = targets = self._converters[converter].target_patterns
+            for each in (own.replace(first, target) for target in targets):
+                if each in self._state:
+                    self._fused[self._state[each]].append((own, name, converter))
         return own in self._state
 
 
-def _is_part_of(name: str, tensors: Collection[str]) -> bool:
+def is_part_of(name: str, tensors: Collection[str]) -> bool:
     """Whether a tensor belongs to one of these, as the scales of a quantized weight do by name."""
     parts = name.split(".")
     return any(".".join(parts[: end + 1]) in tensors for end in range(len(parts)))

@@ -2,8 +2,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from itertools import chain
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import torch
@@ -11,26 +10,19 @@ from safetensors.torch import save
 from torch import Tensor
 from transformers import GenerationConfig, PreTrainedModel
 
-from p2pdiloco.export.origin import Origin
+from p2pdiloco.data.records import Progress
+from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
-from p2pdiloco.export.tensor_names import TensorNames
+from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.four_bit import unpacked
+from p2pdiloco.models.run_model import BlocksOf, in_memory
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
 
-_FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-
 
 def dtype_of(precision: Precision) -> torch.dtype:
     return torch.bfloat16 if precision == "bf16" else torch.float32
-
-
-def base_precision(origin: Origin, precision: Precision) -> Precision:
-    """Returns the smallest precision in which a base loses nothing that the export keeps."""
-    stored = _FLOATS.keys() & {each.dtype for each in origin.tensors.values()}
-    return "bf16" if stored == {"BF16"} else "fp16" if stored == {"F16"} else precision
 
 
 def write_model(
@@ -38,16 +30,17 @@ def write_model(
     origin: Origin,
     folder: Path,
     precision: Precision,
-    value_of: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+    blocks_of: BlocksOf = in_memory,
+    progress: Progress = lambda *_: None,
 ) -> None:
     """Writes weights, config and the checkpoint's other files. The model has no adapter, but
-    `value_of` may add one to its tensors."""
+    `blocks_of` may add one to its tensors. `progress` hears 0 before anything is written."""
     dtype = dtype_of(precision)
-    origin.write_files(folder)
     if not origin.tensors:
+        origin.write_files(folder)
         _write_new(model.to(dtype), folder)
         return
-    _write_shards(model, origin, folder, dtype, value_of)
+    _write_shards(model, origin, folder, dtype, blocks_of, progress)
     with editing(folder / "config.json") as config:
         config.pop("quantization_config", None)
         set_dtype(config, dtype)
@@ -89,41 +82,44 @@ def _write_shards(
     origin: Origin,
     folder: Path,
     dtype: torch.dtype,
-    value_of: Callable[[Tensor], Tensor],
+    blocks_of: BlocksOf,
+    progress: Progress,
 ) -> None:
-    """Holds one tensor at a time. Each is computed twice, since a file's header comes first and a
-    tensor's type depends on its values."""
+    """Goes through the tensors twice, since a file's header comes first and a tensor's type depends
+    on its values. For a changed tensor, the first block tells."""
     names, stored = TensorNames(model, origin.tensors), origin.tensors
-    carried = unpacked({name: _carried(origin, name) for name in names.unused})
-    floats = Counter(_FLOATS[each.dtype] for each in stored.values() if each.dtype in _FLOATS)
+    carried = {n for n in names.unused if not is_part_of(n.rpartition(".")[0], origin.packed)}
+    floats = Counter(FLOATS[each.dtype] for each in stored.values() if each.dtype in FLOATS)
     usual = max(floats, key=floats.__getitem__, default=dtype)
 
-    def tensors() -> Iterator[tuple[str, Tensor]]:
-        own = (each for each in names.values(value_of) if each[0] not in carried)
-        newest = ((name, _newest(value, origin.tensor(name))) for name, value in own)
-        for name, value in chain(newest, carried.items()):
-            came_as = _FLOATS.get(stored[name].dtype) if name in stored else None
-            if came_as is usual and usual.itemsize > dtype.itemsize:
-                came_as = None  # the export is meant to be smaller
-            yield name, _as_stored(value, came_as, dtype)
+    def values() -> Iterator[tuple[str, Value]]:
+        yield from (each for each in names.values(blocks_of) if each[0] not in carried)
+        yield from ((name, Value.of(origin.tensor(name))) for name in sorted(carried))
 
-    layout = {name: tensor.to("meta") for name, tensor in tensors()}
+    layout: dict[str, Tensor] = {}
+    for name, value in values():
+        came_as = FLOATS.get(stored[name].dtype) if name in stored else None
+        if came_as is usual and usual.itemsize > dtype.itemsize:
+            came_as = None  # the export is meant to be smaller
+        layout[name] = torch.empty(value.shape, dtype=_type(value, came_as, dtype), device="meta")
+    progress(done := 0, total := sum(each.nbytes for each in layout.values()))
+    origin.write_files(folder)
     last_file = max(each.file for each in stored.values())
     places = {name: stored[name].file if name in stored else last_file for name in layout}
     offsets: dict[str, int] = {}
     for file in set(places.values()):
         offsets |= _write_header(folder / file, {n: layout[n] for n in layout if places[n] == file})
-    for name, tensor in tensors():
+    for name, value in values():
         with (folder / places[name]).open("r+b") as shard:
             shard.seek(offsets[name])
-            shard.write(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
+            for block in value.blocks():
+                flat = block.to(layout[name].dtype).contiguous().view(-1)
+                progress(done := done + shard.write(flat.view(torch.uint8).numpy().data), total)
     if set(places.values()) == {WEIGHTS_FILE}:
         (folder / INDEX_FILE).unlink(missing_ok=True)
         return
     with editing(folder / INDEX_FILE) as index:
-        index["metadata"] = index.get("metadata", {}) | {
-            "total_size": sum(each.nbytes for each in layout.values())
-        }
+        index["metadata"] = index.get("metadata", {}) | {"total_size": total}
         index["weight_map"] = places
 
 
@@ -141,26 +137,15 @@ def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
     return {name: 8 + len(text) + start for name, start in starts.items()}
 
 
-def _carried(origin: Origin, name: str) -> Tensor:
-    tensor = origin.tensor(name)
-    assert tensor is not None, "a run carries what its model does not load"
-    return tensor
-
-
-def _newest(value: Tensor, original: Tensor | None) -> Tensor:
-    """Returns `original` if only loading has changed the value, and otherwise `value`."""
-    is_same = original is not None and torch.equal(original.to(value.dtype), value)
-    return original if original is not None and is_same else value
-
-
-def _as_stored(value: Tensor, came_as: torch.dtype | None, dtype: torch.dtype) -> Tensor:
-    """Converts to the checkpoint's dtype if that is lossless, so that an unchanged tensor keeps its
+def _type(value: Value, came_as: torch.dtype | None, dtype: torch.dtype) -> torch.dtype:
+    """Returns the checkpoint's dtype if that is lossless, so that an unchanged tensor keeps its
     bytes."""
-    if value.dtype not in _FLOATS.values():
-        return value
-    if came_as and torch.equal((same := value.to(came_as)).to(value.dtype), value):
-        return same
-    return value.to(dtype)
+    for block in value.blocks():
+        if block.dtype == came_as or block.dtype not in FLOATS.values():
+            return block.dtype
+        if came_as in (None, dtype) or not torch.equal(block.to(came_as).to(block.dtype), block):
+            return dtype
+    return came_as or dtype
 
 
 def _has_own_head(model: PreTrainedModel) -> bool:

@@ -4,11 +4,11 @@ A model is its trained tensors, which travel as fragments, and the rest: the fro
 adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors.torch import load_file, save_file
@@ -31,6 +31,13 @@ if TYPE_CHECKING:
 _FIXED = "fixed.safetensors"
 _GENERATION = "generation_config.json"
 
+BlocksOf = Callable[[Tensor], Iterable[Tensor]]
+"""Gives the value of a model's tensor, in blocks of rows."""
+
+
+def in_memory(tensor: Tensor) -> list[Tensor]:
+    return [tensor.detach()]
+
 
 @dataclass(frozen=True, slots=True)
 class RunModel:
@@ -46,10 +53,12 @@ class RunModel:
         self.model.name_or_path = self.model.config.name_or_path = base
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 
-    def merged(self, dtype: torch.dtype) -> tuple[PreTrainedModel, Callable[[Tensor], Tensor]]:
-        """Returns the plain model, and a function that gives a tensor of it with the adapter added.
-        The sum is taken in float32 and has at least `dtype`. The base is neither changed nor
-        copied."""
+    def merged(self, blocks_of: BlocksOf = in_memory) -> tuple[PreTrainedModel, BlocksOf]:
+        """Returns the plain model, and `blocks_of` with the adapter added in float32. The base is
+        neither changed nor copied."""
+        if self.adapter is None:
+            return self.model, blocks_of
+        name = self.adapter.active_adapter
         layers = {
             each.get_param() if hasattr(each, "get_param") else each.get_base_layer().weight: each
             for each in self.model.modules()
@@ -57,21 +66,16 @@ class RunModel:
         }
 
         @torch.no_grad()
-        def merge(weight: Tensor) -> Tensor:
-            if self.adapter is None or weight not in layers:
-                return weight
-            stored = weight.data
-            weight.data = stored.to(torch.float32, copy=True)  # peft rounds to the weight's type
-            total = weight.data.add_(layers[weight].get_delta_weight(self.adapter.active_adapter))
-            weight.data = stored
-            return total.to(torch.promote_types(stored.dtype, dtype))
+        def merge(weight: Tensor) -> Iterator[Tensor]:
+            end = 0
+            for block in blocks_of(weight):
+                rows = slice(end, end := end + len(block))
+                yield _delta(layers[weight], name, rows).add_(block)
 
-        if self.adapter is None:
-            return self.model, merge
         for each in self.model.modules():  # unloading would put back the untrained head
             if isinstance(copies := getattr(each, "modules_to_save", None), torch.nn.ModuleDict):
-                each.original_module = copies[self.adapter.active_adapter]
-        return self.adapter.unload(), merge
+                each.original_module = copies[name]
+        return self.adapter.unload(), lambda each: (merge if each in layers else blocks_of)(each)
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
@@ -82,14 +86,18 @@ def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> No
 
 
 def rebuild_model(
-    spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
+    spec: RunSpec,
+    files: RunFiles,
+    precision: Precision = "float32",
+    device: str = "cpu",
+    base: PreTrainedModel | None = None,
 ) -> RunModel:
     """Builds the model, but for the values of its trained tensors. `precision` is that of the
-    frozen base."""
+    frozen base, which is loaded unless it is given."""
     assert spec.genesis
     genesis, adapter = spec.genesis, None
     if spec.adapter:
-        model = load_checkpoint(str(files.base), precision, device, genesis=genesis)
+        model = base or load_checkpoint(str(files.base), precision, device, genesis=genesis)
         adapter = add_adapter(model, spec.adapter, spec.seed, trained=genesis.tensor_names)
     elif genesis.config:
         model = build_as_checkpoint(genesis.config, spec.seed, genesis.tensor_names).to(device)
@@ -148,6 +156,19 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
             f"the model built here differs from the run's in {min(differing)[0]} ({versions}); "
             "install the owner's versions"
         )
+
+
+def _delta(layer: Any, adapter: str, rows: slice) -> Tensor:
+    """Returns these rows of peft's `get_delta_weight`, which for an embedding takes gigabytes."""
+    product: Tensor
+    if adapter in layer.lora_embedding_A:
+        product = layer.lora_embedding_A[adapter].T[rows] @ layer.lora_embedding_B[adapter].T
+    elif isinstance(layer.get_base_layer(), torch.nn.Linear):
+        product = layer.lora_B[adapter].weight[rows] @ layer.lora_A[adapter].weight
+    else:
+        product = layer.get_delta_weight(adapter)
+        return product[rows]
+    return product.mul_(layer.scaling[adapter])
 
 
 def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:

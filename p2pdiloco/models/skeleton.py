@@ -14,28 +14,33 @@ import numpy as np
 import torch
 from safetensors import safe_open
 from torch import Tensor
-from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
+from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers
+from p2pdiloco.spec.genesis import GenesisSpec
 
 
-def meta_model(config: PretrainedConfig) -> PreTrainedModel:
-    """Builds the language model on the meta device."""
+def meta_model(config: PretrainedConfig, genesis: GenesisSpec | None = None) -> PreTrainedModel:
+    """Builds the language model on the meta device; given a `genesis`, as its owner had it."""
+    is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
+    kind = AutoModelForCausalLM if is_text_model else checkpoint.auto_class(config)
     with torch.device("meta"):
-        return load_model(checkpoint.auto_class(config), config)
+        return load_model(kind, config)
 
 
-def load_skeleton(source: str, warn: Callable[[str], None]) -> PreTrainedModel:
+def load_skeleton(
+    source: str, warn: Callable[[str], None], genesis: GenesisSpec | None = None
+) -> PreTrainedModel:
     """Returns the skeleton of `load_checkpoint`'s model, and raises the same errors."""
     config, folder = checkpoint.load_config(source), checkpoint.download(source)
     if is_packed := is_4bit(config):
         for table in (config, config.get_text_config()):
             vars(table).pop("quantization_config", None)
     with checkpoint.loading(source):
-        stored, template = _Stored(folder), meta_model(config)
+        stored, template = _Stored(folder), meta_model(config, genesis)
         model, found = load_model(
             type(template),
             None,
@@ -54,7 +59,7 @@ def load_skeleton(source: str, warn: Callable[[str], None]) -> PreTrainedModel:
             key for key in found["unexpected_keys"] if ".weight." not in key
         ]
     _fill(model)
-    drop_towers(model)
+    drop_towers(model, genesis.tensor_names if genesis else ())
     checkpoint.require_whole(model, source, found, warn)
     checkpoint.state_own_head(model)
     return model.train()

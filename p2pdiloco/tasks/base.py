@@ -11,18 +11,20 @@ from functools import cached_property
 from pathlib import Path
 
 from torch import Tensor
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 
+from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.origin import Origin
-from p2pdiloco.export.weights import base_precision, dtype_of, write_beside_adapter, write_model
+from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.export.weights import write_beside_adapter, write_model
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.fit import Fit, Precision, product_type
 from p2pdiloco.models.probes import probe_logits
-from p2pdiloco.models.run_model import rebuild_model, set_weights
+from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.rollout.policy import cast
 from p2pdiloco.spec import RunSpec
@@ -56,6 +58,8 @@ class Task(ABC):
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self.spec = files.localized(spec)
         self.files = files
+        self.on_export: Progress = lambda *_: None
+        """Hears how much of the weights `export` has written, and 0 before it writes."""
 
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         """The run's model, whose trained tensors have yet to be set."""
@@ -120,17 +124,21 @@ class Task(ABC):
         adapter_only: bool = False,
     ) -> list[str]:
         """Writes the run's checkpoint with these fragments as its weights. Returns warnings."""
-        spec, origin = self.spec, Origin(self.spec, self.files)
-        held = base_precision(origin, "bf16" if adapter_only else precision)
-        built = rebuild_model(spec, self.files, held)
-        set_weights(built.model, spec, anchors)
+        origin = Origin(self.spec, self.files)
+        built, blocks_of = trained_model(self.spec, self.files, anchors)
         if adapter_only:
-            built.save_adapter(folder, base=str(spec.model.checkpoint))
+            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
             write_beside_adapter(origin, folder)
         else:
-            model, merge = built.merged(dtype_of(precision))
-            write_model(model, origin, folder, precision, merge)
-        settings.add_end_tokens(folder, built.model.generation_config, self.end_tokens())
+            model, merge = built.merged(blocks_of)
+            write_model(model, origin, folder, precision, merge, self.on_export)
+        self.write_settings(folder, built.model.generation_config)
+        return []
+
+    def write_settings(self, folder: Path, generation: GenerationConfig) -> None:
+        """Gives the checkpoint's files in `folder` the run's end tokens, tokenizer and template."""
+        spec = self.spec
+        settings.add_end_tokens(folder, generation, self.end_tokens())
         if not settings.has_tokenizer(folder):
             if spec.model.checkpoint is None or spec.data.tokenizer == "bytes":
                 # Only a pretrained model has seen positions beyond the run's sequence length.
@@ -138,4 +146,3 @@ class Task(ABC):
             settings.write_tokenizer(self.tokenizer, self.files.tokenizer, folder)
         elif spec.data.chat_template:
             settings.replace_template(folder, self.tokenizer.chat_template)
-        return []

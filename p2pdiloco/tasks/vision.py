@@ -94,14 +94,14 @@ class VisionTask(Task):
     ) -> list[str]:
         """Writes the model with these fragments, its classes and its image processor."""
         origin = Origin(self.spec, self.files)
-        built = rebuild_classifier(self.spec, self.files, "bf16" if adapter_only else precision)
+        built = rebuild_classifier(self.spec, self.files, "bf16" if adapter_only else "float32")
         set_weights(built.model, self.spec, anchors)
         if adapter_only:
             built.save_adapter(folder, base=str(self.spec.model.checkpoint))
             origin.write_files(folder, but=(INDEX_FILE,))  # the base's config has other classes
         else:
-            model, merge = built.merged(dtype_of(precision))
-            write_model(model, origin, folder, precision, merge)
+            model, merge = built.merged()
+            write_model(model, origin, folder, precision, merge, self.on_export)
         with editing(folder / "config.json") as config:
             set_classes(config, built.model)
             set_dtype(config, dtype_of("float32" if adapter_only else precision))

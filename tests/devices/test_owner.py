@@ -125,10 +125,10 @@ def test_an_export_goes_without_a_score_if_a_learner_fills_the_card(
     sample: Callable[[str], sample_runs.SampleRun], ledger: Ledger
 ) -> None:
     run = sample("chat")
-    assert "not measured" not in describe_held_out(run.task(), run.first_weights(), None)
+    assert "not measured" not in describe_held_out(run.task(), run.first_weights())
     gc.collect()
     ledger.memory_bytes = ledger.used_bytes
-    assert "lacks the memory" in describe_held_out(run.task(), run.first_weights(), None)
+    assert "lacks the memory" in describe_held_out(run.task(), run.first_weights())
 
 
 @pytest.mark.parametrize("stored", [torch.float32, torch.bfloat16], ids=str)

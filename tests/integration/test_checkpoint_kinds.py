@@ -14,10 +14,7 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.origin import Origin
-from p2pdiloco.export.weights import base_precision
 from p2pdiloco.models import probes
-from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
 from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit, stored_precision
@@ -291,7 +288,6 @@ def test_a_base_in_16_bits_is_held_so_and_exported_as_exactly_as_in_float32(
         set_weights(model, task.spec, anchors)
     assert lean.get_memory_footprint() < 0.8 * exact.model.get_memory_footprint()
     assert torch.equal(*(m.get_input_embeddings().weight.float() for m in (lean, exact.model)))
-    assert float_type(base_precision(Origin(task.spec, task.files), "float32")) == dtype
     expected = task.score(exact.model).nats_per_token
     share = 1e-2 if "experts" in adapted(task) else 1e-6  # those compute in 16 bits
     assert task.score(lean).nats_per_token == pytest.approx(expected, share)

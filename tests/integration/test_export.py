@@ -279,8 +279,9 @@ def test_a_full_disk_is_told_and_nothing_is_left(
 def test_an_export_from_a_full_disk_says_that_it_may_be_stale(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    usage = shutil.disk_usage(tmp_path)._replace(free=0)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage)
+    usage = shutil.disk_usage(tmp_path)
+    full = {node.directory: usage._replace(free=0)}
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full.get(path, usage))
     assert main(["export", str(tmp_path / "model"), "--from", str(node.directory)]) == 0
     said = capsys.readouterr()
     assert "fragment versions: 0, 0, 1, 0, 0, 0\nthis is the model that the node saved" in said.out

@@ -1,5 +1,6 @@
 """`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
 
+import shlex
 import shutil
 from pathlib import Path
 
@@ -34,7 +35,7 @@ def test_the_file_has_the_model_its_settings_and_its_template(
     assert main(["export", str(out), "--from", str(node), "--gguf", *flags]) == 0
     name = f"tuned-{kind.lower()}.gguf"
     assert {path.name for path in out.iterdir()} == {
-        *(name, "Modelfile", "README.md", "BASE_README.md", "LICENSE")
+        *(name, "Modelfile", "Modelfile.q4_k_m", "README.md", "BASE_README.md", "LICENSE")
     }
     file = gguf.GGUFReader(out / name)
     expected = {
@@ -62,8 +63,12 @@ def test_another_architecture_is_refused_with_the_way_out(
     write_checkpoint(tmp_path / "base", tiny_model("bloom"))
     node = member_of(tmp_path).directory
     assert main(["export", str(tmp_path / "out"), "--from", str(node), "--gguf"]) == 2
-    assert "this model is bloom; export without --gguf" in capsys.readouterr().err
+    *_, cause, command = capsys.readouterr().err.splitlines()
+    assert "this model is bloom; export without --gguf" in cause
     assert not (tmp_path / "out").exists()
+    ours, theirs = map(shlex.split, command.split(" && "))
+    assert main(ours[1:]) == 0 and (tmp_path / "out" / "model.safetensors").exists()
+    assert theirs == ["python", "convert_hf_to_gguf.py", str(tmp_path / "out"), "--outtype", "f16"]
 
 
 @pytest.mark.parametrize(

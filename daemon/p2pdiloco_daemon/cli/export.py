@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
@@ -88,6 +88,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
     )
     parser.add_argument(
+        "--no-evaluate",
+        action="store_true",
+        help="do not measure the held-out loss for the model card",
+    )
+    parser.add_argument(
         "--push",
         metavar="REPO",
         help="also upload the export to this repository on the Hugging Face hub, such as "
@@ -109,21 +114,26 @@ def run(arguments: argparse.Namespace) -> int:
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
-        print("writing the model and scoring it; a large one takes minutes ...", file=sys.stderr)
+        print("writing the model; a large one takes minutes ...", file=sys.stderr)
     # imported late: torch takes seconds, and a wrong argument should be told at once
     from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
     quiet_libraries()
     not_final = why_not_final(source, local)  # first, since a running peer may finish meanwhile
-    exported = export_checkpoint(
-        node,
-        arguments.directory,
-        arguments.dtype,
-        adapter_only=arguments.adapter,
-        best=arguments.best,
-        newest=arguments.newest,
-        gguf=arguments.gguf,
-    )
+    try:
+        exported = export_checkpoint(
+            node,
+            arguments.directory,
+            arguments.dtype,
+            adapter_only=arguments.adapter,
+            best=arguments.best,
+            newest=arguments.newest,
+            gguf=arguments.gguf,
+            evaluates=not arguments.no_evaluate,
+            tell=lambda line: print(line, file=sys.stderr),
+        )
+    except NotConvertibleError as error:
+        raise UserError(f"{error}:\n{_converter_command(arguments, node)}") from error
     num_merges = sum(exported.versions)
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
     print(f"{arguments.directory}: written from {node}, {merges}")
@@ -140,6 +150,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(_which_model(exported.averages))
         if not_final is None:
             print("the run is finished, so no newer one will come")
+        print(f"held-out loss: {exported.held_out}")
     for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
     _tell_how_to_use(arguments, exported.is_state_dict)
@@ -162,7 +173,7 @@ def _gguf_type(word: str) -> str:
     if word.lower() not in GGUF_TYPES:
         raise argparse.ArgumentTypeError(
             f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
-            "for fewer bits, give the f16 file to llama-quantize"
+            "for 4 bits, write f16 and run the command that is then printed"
         )
     return word.lower()
 
@@ -170,9 +181,7 @@ def _gguf_type(word: str) -> str:
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
     directory: Path = arguments.directory
     if arguments.gguf:
-        weights, modelfile = next(directory.glob("*.gguf")), directory / "Modelfile"
-        print(f"try it: {shlex.join(['llama-cli', '-m', str(weights)])}")
-        print(f"or: {shlex.join(['ollama', 'create', weights.stem, '-f', str(modelfile)])}")
+        _tell_how_to_serve(next(directory.absolute().glob("*.gguf")), arguments.gguf)
     elif is_state_dict and arguments.adapter:
         print(f"load it: peft.PeftModel.from_pretrained(base_model, {str(directory)!r})")
     elif is_state_dict:
@@ -182,6 +191,32 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
         _tell_how_to_classify(directory, arguments.adapter)
     else:
         print(f"try it: p2pdiloco sample {shlex.quote(str(directory))}")
+
+
+def _tell_how_to_serve(weights: Path, kind: str) -> None:
+    """Ollama's own quantizer is not named, since its newer releases refuse GGUF files."""
+    from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
+
+    small, modelfile = in_four_bits(weights)
+    again = [] if kind == "f16" else ["--allow-requantize"]
+    quantize = ["llama-quantize", *again, weights, small, FOUR_BITS]
+    create = ["ollama", "create", weights.stem, "-f", weights.with_name("Modelfile")]
+    print(f"try it: {_command(['llama-cli', '-m', weights])}")
+    print(f"or: {_command(create)}")
+    print(f"in 4 bits: {_command(quantize, ['ollama', 'create', small.stem, '-f', modelfile])}")
+
+
+def _converter_command(arguments: argparse.Namespace, node: Path) -> str:
+    folder = arguments.directory.absolute()
+    which = [f"--{flag}" for flag in ("best", "newest") if getattr(arguments, flag)]
+    return _command(
+        ["p2pdiloco", "export", folder, "--from", node.absolute(), *which, "--dtype", "bf16"],
+        ["python", "convert_hf_to_gguf.py", folder, "--outtype", arguments.gguf],
+    )
+
+
+def _command(*steps: Sequence[str | Path]) -> str:
+    return " && ".join(shlex.join(map(str, step)) for step in steps)
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:

@@ -58,6 +58,8 @@ class FinalExport:
     async def write(self) -> None:
         words, closing = await asyncio.to_thread(self._prepare)
         code = await _call(cli_command("export", *words)) if words else 0
+        if code and await asyncio.to_thread(Path(words[-1], "README.md").exists):
+            code = 0  # it has failed while it scored the model, after it had written all
         self.exit_code = 1 if code else 0
         failed = "the model is not exported, but kept; type the same command again to try anew"
         absent = await asyncio.to_thread(self._absent) if words else []

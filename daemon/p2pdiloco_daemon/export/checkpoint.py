@@ -4,18 +4,22 @@ It is too slow for the daemon's event loop.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+import shutil
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from rich.filesize import decimal
 from safetensors import SafetensorError
 
-from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command
-from p2pdiloco.export.card import Outcome, write_card
+from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command, one_line
+from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.module_file import read_layout
@@ -36,13 +40,16 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
-from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export
+from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.progress import progress_bar
 
 SCORED_PARAMETERS_MAX = 500_000_000
 """A CPU takes minutes to score a larger model: one thread needs about six for 1.7 B."""
+
+_UNSCORED = "not measured"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +65,8 @@ class Exported:
     tokens: int | None = None
     """The tokens merged into every fragment; None in gossip, whose states have no records."""
     warnings: tuple[str, ...] = ()
+    held_out: str = _UNSCORED
+    """The loss in words, or why there is none."""
 
 
 def export_checkpoint(
@@ -69,10 +78,13 @@ def export_checkpoint(
     best: bool = False,
     newest: bool = False,
     gguf: str | None = None,
+    evaluates: bool = True,
+    tell: Callable[[str], None] = lambda _: None,
 ) -> Exported:
     """Writes the model of a node or first peer to `directory`: its average of recent models if it
     keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
     With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
+    It `evaluates` the model last, so that the export outlasts whatever that ends in.
 
     Raises UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
@@ -90,22 +102,36 @@ def export_checkpoint(
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
-    with _atomic_directory(directory) as folder:
+    known = exported.scored or describe_best(node_directory, anchors)
+    held_out = _describe_score(known.loss, known.accuracy) if known else _why_unscored(task)
+    with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
+
+        def progress(done_bytes: int, total_bytes: int | None) -> None:
+            if total_bytes and not done_bytes:
+                _require_space(folder, directory, total_bytes)
+            show(done_bytes, total_bytes)
+
+        task.on_export = progress
+        if adapter_only or not spec.adapter:  # a merged base tells its size by `progress`
+            value_bytes = dtype_of(precision).itemsize + {None: 0, "q8_0": 1}.get(gguf, 2)
+            _require_space(folder, directory, value_bytes * sum(map(len, anchors)))
         if gguf:
             warnings = _export_gguf(task, anchors, folder, gguf)
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         book = read_members(node_directory)
-        known = exported.scored or describe_best(node_directory, anchors)
         outcome = Outcome(
             num_merges=sum(exported.versions),
             tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
-            held_out=describe_held_out(task, anchors, known),
+            held_out=held_out or _UNSCORED,
             members=credited_members(node_directory),
         )
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
         write_card(folder, spec, Origin(spec, files), outcome, base)
-    return replace(exported, warnings=tuple(warnings or ()))
+    if held_out is None and evaluates:
+        tell(f"{directory} is written; scoring it for its card, which --no-evaluate skips")
+        held_out = _score_for_card(task, anchors, directory / CARD_FILE)
+    return replace(exported, warnings=tuple(warnings or ()), held_out=held_out or _UNSCORED)
 
 
 def current_model(
@@ -168,10 +194,16 @@ def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str)
     from p2pdiloco.export.gguf_file import write_gguf
 
     with TemporaryDirectory(dir=folder.parent) as scratch:
-        source = Path(scratch)
-        of_source = task.export(anchors, source)
+        source, merged, of_source = Path(scratch), None, []
+        if task.spec.adapter:
+            built, blocks_of = trained_model(task.spec, task.files, anchors)
+            Origin(task.spec, task.files).write_files(source)
+            task.write_settings(source, built.model.generation_config)
+            merged = built.merged(blocks_of)
+        else:
+            of_source = task.export(anchors, source)
         warnings = [f"the GGUF file is made from an export where {each}" for each in of_source]
-        warnings += write_gguf(source, folder, task.spec.name, kind)
+        warnings += write_gguf(source, folder, task.spec.name, kind, merged, task.on_export)
         for path in source.iterdir():
             if path.is_file() and matches(path.name, LICENCE_FILES):
                 path.rename(folder / path.name)
@@ -180,13 +212,30 @@ def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str)
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
     """Checks the base model's files: it may be a link to a folder that has changed since."""
-    for file in listed(spec):
-        path = files.root / file.name
-        if path.parent != files.data and not (path.is_file() and sha256_of(path) == file.sha256):
-            raise UserError(
-                f"{path} is missing or not the run's; let the node run until its page says that it "
-                "trains"
-            )
+    wanted = [file for file in listed(spec) if (files.root / file.name).parent != files.data]
+    done, total = 0, sum(file.num_bytes for file in wanted)
+
+    def on_read(num_bytes: int) -> None:
+        nonlocal done
+        progress(done := done + num_bytes, total)
+
+    with progress_bar("checking the run's files") as progress:
+        for file in wanted:
+            path = files.root / file.name
+            if not (path.is_file() and sha256_of(path, on_read) == file.sha256):
+                raise UserError(
+                    f"{path} is missing or not the run's; let the node run until its page says "
+                    "that it trains"
+                )
+
+
+def _require_space(folder: Path, directory: Path, needed: int) -> None:
+    if (free := shutil.disk_usage(folder).free) < needed:
+        raise UserError(
+            f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
+            "free; make room, choose another place, or a smaller form: --dtype bf16, --gguf q8_0 "
+            "or --adapter"
+        )
 
 
 @contextmanager
@@ -202,8 +251,8 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
                 with suppress(PermissionError):  # FAT and exFAT have no modes
                     weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:
-                for path in list(unfinished.iterdir()):
-                    path.rename(directory / path.name)
+                for path in sorted(unfinished.iterdir(), key=lambda each: each.stat().st_size):
+                    path.rename(directory / path.name)  # it is not whole without the largest
             else:
                 unfinished.rename(directory)
     except (OSError, SafetensorError) as error:
@@ -274,22 +323,36 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
     )
 
 
-def describe_held_out(task: Task, anchors: Sequence[Vector], scored: ScoredModel | None) -> str:
-    """Scores the model as the first peer does, unless that has `scored` it."""
+def _why_unscored(task: Task) -> str | None:
     spec = task.spec
     assert spec.genesis
-    if scored:
-        return _describe_score(scored.loss, scored.accuracy)
     if not spec.shares_data:
         return "none, since the run has no held-out data that its members share"
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
-        return "not measured at this size; `export --best` states that of the first peer"
+        return (
+            "not measured, since it takes long at this size; `export --best` has the first peer's"
+        )
     if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
+    return None
+
+
+def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path) -> str:
     try:
-        model = load_to_score(task, room_to_score(spec))
-        set_weights(model, spec, anchors)
+        held_out = describe_held_out(task, anchors)
+        text = card.read_bytes().replace(f"** {_UNSCORED}\n".encode(), f"** {held_out}\n".encode())
+        write_whole(card, text, [])
+    except (P2PDilocoError, OSError, RuntimeError) as error:
+        return f"{_UNSCORED}, since that has failed: {one_line(error)}"
+    return held_out
+
+
+def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
+    """Scores the model as the first peer does."""
+    try:
+        model = load_to_score(task, room_to_score(task.spec))
+        set_weights(model, task.spec, anchors)
         score = task.score(model)
     except (NoRoom, MemoryError, RuntimeError) as error:
         if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
