@@ -32,6 +32,8 @@ from p2pdiloco_daemon.export.checkpoint import (
 )
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path, write_best
+from p2pdiloco_daemon.first_peer.directory import write_model
+from p2pdiloco_daemon.first_peer.evaluator import _Scores
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -191,6 +193,20 @@ def test_the_first_peer_s_score_is_taken_only_for_the_same_weights(
     write_best(first, scored, [anchor + offset for anchor in node.anchors])
     export_checkpoint(first, tmp_path / "model")
     assert ("123.4567" in (tmp_path / "model" / "README.md").read_text()) == (offset == 0)
+
+
+@pytest.mark.parametrize("other", [{}, {"is_average": True}, {"digests": ("0" * 64,)}], ids=str)
+def test_the_first_peer_s_last_score_is_taken_only_for_the_same_state(
+    node: Node, tmp_path: Path, other: dict[str, object]
+) -> None:
+    first = shutil.copytree(node.directory, tmp_path / "first")
+    best_path(first).parent.mkdir(exist_ok=True)
+    digests = tuple(state.digest for state in node.states)
+    scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567)
+    scores = _Scores(newest=scored.model_copy(update=other))
+    write_model(best_path(first).with_name("scores.json"), scores)
+    exported = export_checkpoint(first, tmp_path / "model", evaluates=False)
+    assert ("123.4567" in exported.held_out) == (not other)
 
 
 def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> None:

@@ -77,7 +77,8 @@ def test_no_embedding_is_held_whole(member: Member, tmp_path: Path, form: tuple[
 def test_a_late_block_beyond_float16_keeps_its_tensor_in_float32(tmp_path: Path) -> None:
     model = tiny_model(vocab_size=ROWS, tie_word_embeddings=False)
     model.lm_head.weight.data[-1, 0] = 1e6
-    assert export(trained(tmp_path, model, AdapterSpec()), out := tmp_path / "out", "--gguf") == 0
+    out = tmp_path / "out"
+    assert export(trained(tmp_path, model, AdapterSpec()), out, "--gguf") == 0
     tensors = {each.name: each.data for each in gguf.GGUFReader(out / "a-f16.gguf").tensors}
     assert (tensors["output.weight"] == model.lm_head.weight.detach().numpy()).all()
     assert tensors["token_embd.weight"].dtype == "float16"
@@ -148,7 +149,8 @@ def test_the_export_is_whole_before_it_is_scored(
 def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
     member: Member, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert export(member, out := tmp_path / 'Ada\'s "$(model)"', "--gguf", "--no-evaluate") == 0
+    out = tmp_path / 'Ada\'s "$(model)"'
+    assert export(member, out, "--gguf", "--no-evaluate") == 0
     command = capsys.readouterr().out.partition("in 4 bits: ")[2]
     small, modelfile = out / "a-q4_k_m.gguf", out / "Modelfile.q4_k_m"
     assert shlex.split(command) == [

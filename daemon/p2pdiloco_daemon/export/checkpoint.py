@@ -4,7 +4,6 @@ It is too slow for the daemon's event loop.
 """
 
 import math
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -12,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from pydantic import BaseModel
 from rich.filesize import decimal
 from safetensors import SafetensorError
 
@@ -36,6 +36,7 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, describe_best, read_best
+from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
@@ -44,6 +45,7 @@ from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_ex
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import progress_bar
 
 SCORED_PARAMETERS_MAX = 500_000_000
@@ -67,6 +69,14 @@ class Exported:
     warnings: tuple[str, ...] = ()
     held_out: str = _UNSCORED
     """The loss in words, or why there is none."""
+    digests: tuple[str, ...] = ()
+    """Each fragment's state digest, unless an average was written."""
+
+
+class _Scores(BaseModel, frozen=True):
+    """What an export reads of the first peer's scores."""
+
+    newest: ScoredModel | None = None
 
 
 def export_checkpoint(
@@ -103,6 +113,9 @@ def export_checkpoint(
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
     known = exported.scored or describe_best(node_directory, anchors)
+    last = (read_model(node_directory / FOLDER / "scores.json", _Scores) or _Scores()).newest
+    if last and not last.is_average and last.digests == exported.digests:
+        known = known or last
     held_out = _describe_score(known.loss, known.accuracy) if known else _why_unscored(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
@@ -141,7 +154,7 @@ def current_model(
     `newest` anchors, as in a directory without an average."""
     fragments = fragments_of(spec)
     replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
-    tokens = []
+    tokens, digests = [], []
     with Store(node_directory, len(fragments), read_only=True) as store:
         files = AverageFiles(node_directory, store.scratch)
         for fragment in fragments:
@@ -151,11 +164,14 @@ def current_model(
             position = Position(state.version, state.digest, _linked(records) if before else ())
             has_average |= before is not None
             versions.append(state.version)
+            digests.append(state.digest)
             tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
             averaged.append(with_newest(before, position, state.anchor, store.scratch))
     averages = tuple(each.average for each in averaged) if has_average else ()
     merged = None if spec.sync.gossips else min(tokens)
     exported = Exported(tuple(versions), None, bool(spec.model.module), averages, merged)
+    if all(each.num_samples == 1 for each in averages):
+        exported = replace(exported, digests=tuple(digests))
     return exported, [each.values for each in averaged]
 
 
@@ -230,11 +246,11 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
 
 
 def _require_space(folder: Path, directory: Path, needed: int) -> None:
-    if (free := shutil.disk_usage(folder).free) < needed:
+    if (free := free_disk_bytes(folder)) < needed:
         raise UserError(
             f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
-            "free; make room, choose another place, or a smaller form: --dtype bf16, --gguf q8_0 "
-            "or --adapter"
+            f"free; {advice_for_space()}, or choose another place or a smaller form: --dtype bf16, "
+            "--gguf q8_0 or --adapter"
         )
 
 
