@@ -87,6 +87,26 @@ def test_tools_are_tried_too() -> None:
         check(f"import time\n{EXACT}\n{tool}\ntools = [now]")
 
 
+def test_what_the_code_gets_otherwise_than_from_trl_is_named() -> None:
+    source = """
+import random
+
+def rank(completions, log_metric):
+    return [sum(len(c) > len(other) for other in completions) for c in completions]
+
+def noisy(completions):
+    return [random.random() for _ in completions]
+"""
+    _, report = check(EXACT + source)
+    differences = [each.split(", ", 1)[1] for each in report.warnings if "unlike in TRL" in each]
+    assert [each.split(" ")[:2] for each in differences] == [
+        ["rank", "gets"],
+        ["trainer_state", "has"],
+        ["log_metric", "and"],
+        ["a", "prompt"],
+    ]
+
+
 def test_a_missing_column_is_named() -> None:
     with pytest.raises(UserError, match=r"line 1: exact cannot be called .*'answer'"):
         check(EXACT, [{"prompt": "1+1="}])

@@ -1,5 +1,6 @@
 """Packs an rl task of the owner's own, and tries its code on made-up answers."""
 
+import ast
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -20,6 +21,7 @@ from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import CodeFacts
 from p2pdiloco_daemon.rl.user_code.code_process import LOAD_S, Code, CodeProcess
 from p2pdiloco_daemon.rl.user_code.contents import CONTENTS_FILE, Contents, write_rows
+from p2pdiloco_daemon.rl.user_code.script import FOLLOWED, Argument, Script
 from p2pdiloco_daemon.rl.user_code.task import NO_REWARD, OwnTask, code_of, limited, scratch_of
 
 CODE_BYTES_MAX = 1 << 20
@@ -43,7 +45,7 @@ def write_task(inputs: Inputs, files: RunFiles) -> None:
     rl = rl_of(inputs.draft)
     files.task.mkdir(parents=True, exist_ok=True)
     files.code.write_bytes(_source(str(rl.code), inputs))
-    contents = _describe(limited(rl, files, sha256_of(files.code)))
+    contents = _describe(limited(rl, files, sha256_of(files.code)), inputs)
     if rl.prompts:
         if locate(rl.prompts, inputs.base) is None:
             raise UserError(f"rl.prompts: {rl.prompts!r:.100} is no file in {inputs.base}")
@@ -65,6 +67,8 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
             _measure_prompts(spec, task, inputs)
             cases = list(_cases(task, inputs))
             first = [_play(task, case) for case in cases]
+            for difference in _differences(spec, task, code, cases):
+                inputs.warnings.append(shown(f"rl.code: unlike in TRL, {difference}"))
         with closing(OwnTask(rl, code, tell=_unheard)) as again:
             second = [_play(again, case) for case in reversed(cases)][::-1]
     except EnvironmentFailed as error:
@@ -104,15 +108,65 @@ def _source(name: str, inputs: Inputs) -> bytes:
     return source
 
 
-def _describe(code: Code) -> Contents:
+def _describe(code: Code, inputs: Inputs) -> Contents:
+    follows, passed = inputs.draft.needs_protocol_8, _passed_to_trl(code)
+    for each in passed if follows else ():
+        if each.key == "reward_funcs" and isinstance(each.scope, ast.Assign | ast.Expr):
+            raise UserError(
+                f"rl.code: line {each.scope.lineno} would start TRL's trainer on every member; put "
+                'it, and the loading of model and data, under `if __name__ == "__main__":`'
+            )
     roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
     try:
         with closing(CodeProcess(roomy)) as process:
             process.start()
-            reply = process.ask({"do": "describe"}, LOAD_S)
+            reply = process.ask({"do": "describe", "follows_script": follows}, LOAD_S)
     except EnvironmentFailed as error:
         raise UserError(f"rl.code cannot be used: {error}") from error
-    return Contents(rewards=reply.rewards, has_environment=reply.has_environment, tools=reply.tools)
+    used, _, left_out = str(reply.reply).partition("\n")
+    if passed:
+        inputs.warnings.append(shown(f"rl.code gives the run {used}. {_unread(passed, follows)}"))
+    if left_out:
+        inputs.warnings.append(
+            f"rl.code has functions that the run does not use: {shown(left_out)}; list them in "
+            "`reward_funcs` or `tools`"
+        )
+    return Contents(
+        rewards=reply.rewards,
+        has_environment=reply.has_environment,
+        tools=reply.tools,
+        follows_script=follows,
+    )
+
+
+def _passed_to_trl(code: Code) -> list[Argument]:
+    try:
+        return Script(code.path.read_bytes()).arguments
+    except (SyntaxError, ValueError):
+        return []  # its process says where
+
+
+def _unread(passed: Sequence[Argument], follows: bool) -> str:
+    others = sorted({each.key for each in passed}.difference(FOLLOWED))
+    words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
+    task = ", ".join(f"{key}={ast.unparse(value)}" for key, value, _ in passed if key in FOLLOWED)
+    return words if follows or not task else f'{words}. Only defaults = "0.4" reads {task}'
+
+
+def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
+    """Yields the ways in which this code is given something else than TRL would give it."""
+    first, source = cases[0][0], code.path.read_bytes()
+    if names := task.comparing(first, [answer for seed, answer in cases if seed == first]):
+        yield f"{', '.join(names)} gets one completion at a time, and cannot compare a group's"
+    if task.contents.tools and b"completion_ids" in source:
+        yield "completion_ids lacks the tokens of the tools' results"
+    if b"trainer_state" in source:
+        yield "trainer_state has only global_step, which counts merges"
+    if b"log_metric" in source or b"log_extra" in source:
+        yield "log_metric and log_extra do nothing"
+    is_chat = isinstance(rulebook_of(spec, "genesis", 0, task).format, ChatFormat)
+    if is_chat and not rl_of(spec).format and isinstance(task.row_of(first).get("prompt"), str):
+        yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
 
 
 def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: Inputs) -> None:

@@ -18,12 +18,14 @@ class TextFormat:
     """One running text, for a model that is not tuned for chats."""
 
     prompter: Prompter
+    hidden: frozenset[int] = frozenset()
+    """The special tokens that an answer's text leaves out, as in TRL."""
 
     def opening(self, dialogue: Dialogue) -> list[int]:
         return self.prompter.text_prompt(text_of(dialogue.prompt))
 
     def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
-        return as_message(self.prompter.decode(tokens))
+        return as_message(self.prompter.decode([t for t in tokens if t not in self.hidden]))
 
     def reply(
         self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
@@ -36,12 +38,14 @@ class ChatFormat:
     """The model's chat template. Plain text from the environment is a user's message."""
 
     prompter: Prompter
+    hidden: frozenset[int] = frozenset()
+    """As in `TextFormat`, unless there are tools, whose calls may be marked by them."""
 
     def opening(self, dialogue: Dialogue) -> list[int]:
         return self.prompter.chat_prompt(_messages_of(dialogue.prompt), dialogue.tools)
 
     def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
-        text = self.prompter.decode(tokens)
+        text = self.prompter.decode([t for t in tokens if dialogue.tools or t not in self.hidden])
         return text, self.prompter.message(text, dialogue.tools)
 
     def reply(
@@ -59,7 +63,7 @@ class ChatFormat:
 
 @cache
 def open_format(
-    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...]
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...], hides_special: bool = False
 ) -> tuple[Format, frozenset[int]]:
     """Returns the format, and the tokens that end an answer. Raises UserError if the model cannot
     have the format."""
@@ -77,7 +81,9 @@ def open_format(
         raise UserError(
             f'rl.format "{name}" needs an end token, and the model has none; set rl.format = "line"'
         )
-    return (ChatFormat if name == "chat" else TextFormat)(prompter), prompter.end_tokens
+    added = prompter.tokenizer.added_tokens_decoder if hides_special else {}
+    hidden = frozenset(token for token, each in added.items() if each.special) - prompter.end_tokens
+    return (ChatFormat if name == "chat" else TextFormat)(prompter, hidden), prompter.end_tokens
 
 
 def _messages_of(words: str | Sequence[Message]) -> Sequence[Message]:

@@ -56,7 +56,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
     a `task` it is that of rl.environment."""
     rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
-    text_format, stops = _format(spec.data, rl, end_tokens)
+    text_format, stops = _format(spec.data, rl, end_tokens, spec.needs_protocol_8)
     return RolloutConfig(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
         task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),
@@ -106,7 +106,7 @@ _tokenizer = cache(open_tokenizer)
 
 
 def _format(
-    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None, hides_special: bool
 ) -> tuple[Format, frozenset[int]]:
     """Returns the format, and the tokens that end an answer. Before protocol 5 that is one line
     break."""
@@ -114,7 +114,7 @@ def _format(
         return BareFormat(_tokenizer(data)), frozenset({_line_break(_tokenizer(data))})
     from p2pdiloco.tasks.rl.model_formats import open_format  # imports transformers
 
-    return open_format(data, rl, end_tokens)
+    return open_format(data, rl, end_tokens, hides_special)
 
 
 def _line_break(tokenizer: Tokenizer) -> int:

@@ -1,6 +1,6 @@
 """An rl task written by a run's owner: prompts, and code in a subprocess.
 
-`child`, `conventions` and `attempt` are that process, and import only the standard library.
+`child`, `conventions`, `script` and `attempt` are that process, and need only the standard library.
 
 attempt       One trajectory as the user's code sees it.
 child         The only process that runs a task's code.
@@ -9,5 +9,6 @@ consent       A member's consent to run a task's code, per digest and node direc
 contents      A task's files beside its code, written by the owner and read by members.
 conventions   Finds a module's rewards, tools and environment by TRL's conventions.
 reply_cache   Caches the replies of a task's code by dialogue history.
+script        Reads what a training script passes to TRL's trainer, without running the script.
 task          The `Task` of a run with its own code.
 """

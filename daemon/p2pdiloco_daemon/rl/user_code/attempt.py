@@ -4,11 +4,14 @@ Values are JSON, as they cross the channel.
 """
 
 import math
+import random
+from collections.abc import Iterator
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
-from p2pdiloco_daemon.rl.user_code.conventions import Function, Misuse, UserCode
+from p2pdiloco_daemon.rl.user_code.conventions import Function, Misuse, UserCode, name_of
 
 Json = dict[str, Any]
 
@@ -56,12 +59,23 @@ class Attempt:
         for function, weight in zip(
             self._code.reward_funcs, self._code.reward_weights, strict=True
         ):
-            self._add(_only(self._code.offer(function, self._batch()), function), weight, function)
+            self._add(_only(self._code.offer(function, self.batch()), function), weight, function)
         if get_reward := getattr(self._environment, "get_reward", None):
             self._add(self._code.call(get_reward), 1.0, get_reward)
         if not self._rewards:
             return {"reward": None}
         return {"reward": math.fsum(self._rewards)}
+
+    def batch(self) -> Json:
+        """The keywords of a reward function, for a batch of one."""
+        messages = _as_in_trl(self._messages) if self._code.follows_script else self._messages
+        completion = self._last_text if isinstance(self.prompt, str) else messages
+        values = {name: value for name, value in self._row.items() if name != "prompt"}
+        values |= {"prompts": self.prompt, "completions": completion}
+        batch: Json = {name: [deepcopy(value)] for name, value in values.items()}
+        batch |= {"completion_ids": [list(self._tokens)], "trainer_state": self._state}
+        batch |= {"log_extra": _ignore, "log_metric": _ignore}
+        return batch | ({"environments": [self._environment]} if self._code.factory else {})
 
     def _reset(self) -> str | list[Json]:
         """Resets the environment and returns the prompt, with the result of `reset` appended as in
@@ -103,16 +117,6 @@ class Attempt:
         self._messages += [_said(words)] if isinstance(words, str) else words
         return {"reply": words}
 
-    def _batch(self) -> Json:
-        """The keywords of a reward function, for a batch of one."""
-        completion = self._last_text if isinstance(self.prompt, str) else self._messages
-        values = {name: value for name, value in self._row.items() if name != "prompt"}
-        values |= {"prompts": self.prompt, "completions": completion}
-        batch: Json = {name: [deepcopy(value)] for name, value in values.items()}
-        batch |= {"completion_ids": [list(self._tokens)], "trainer_state": self._state}
-        batch |= {"log_extra": _ignore, "log_metric": _ignore}
-        return batch | ({"environments": [self._environment]} if self._code.factory else {})
-
     def _add(self, reward: Any, weight: float, source: Function) -> None:
         if reward is None:
             return
@@ -120,6 +124,36 @@ class Attempt:
         if not is_number or not math.isfinite(reward):
             raise Misuse(f"gave the reward {reward!r:.80}; expected a finite number", source)
         self._rewards.append(weight * float(reward))
+
+
+def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
+    """Yields the functions that reward these answers otherwise when they get all at once."""
+    attempts = [Attempt(code, row, 0) for _ in answers]
+    for attempt, answer in zip(attempts, answers, strict=True):
+        attempt.step(**answer)
+    for function in code.reward_funcs:
+        state = random.getstate()
+        alone = [_only(code.offer(function, each.batch()), function) for each in attempts]
+        group, *others = (each.batch() for each in attempts)
+        for key in (key for key, value in group.items() if isinstance(value, list)):
+            group[key] += [other[key][0] for other in others]
+        with suppress(Exception):  # it is written for one answer, which is what it gets
+            pairs = list(zip(alone, code.offer(function, group), strict=True))
+            differs = any(not math.isclose(a or 0, b or 0, abs_tol=1e-4) for a, b in pairs)
+            if differs and random.getstate() == state:
+                yield name_of(function)
+
+
+def _as_in_trl(messages: list[Json]) -> list[Json]:
+    """Leaves out the ids of tool calls, and results that no answer follows."""
+    messages = deepcopy(messages)
+    for message in messages:
+        message.pop("tool_call_id", None)
+        for call in message.get("tool_calls") or ():
+            call.pop("id", None)
+    while messages[-1]["role"] == "tool":
+        messages.pop()
+    return messages
 
 
 def _only(rewards: Any, source: Function) -> Any:

@@ -16,11 +16,19 @@ import signal
 import socket
 import sys
 import traceback
+from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
 
-from p2pdiloco_daemon.rl.user_code.attempt import Attempt, Json
-from p2pdiloco_daemon.rl.user_code.conventions import Function, Misuse, UserCode, name_of
+from p2pdiloco_daemon.rl.user_code.attempt import Attempt, Json, comparing
+from p2pdiloco_daemon.rl.user_code.conventions import (
+    Function,
+    Misuse,
+    UserCode,
+    name_of,
+    takes_completions,
+)
+from p2pdiloco_daemon.rl.user_code.script import Script
 
 MODULE_NAME = "task_code"
 """The module's name is not `__main__`, so that a file's own training script does not start."""
@@ -29,10 +37,12 @@ MODULE_NAME = "task_code"
 class Server:
     """Holds the attempts in progress, by the numbers that the parent gave them."""
 
-    _code: UserCode
+    _module: ModuleType
+    _script: Script
 
     def __init__(self) -> None:
         self._path = ""
+        self._codes: dict[bool, UserCode] = {}
         self._attempts: dict[int, Attempt] = {}
 
     def answer(self, request: Json) -> bytes:
@@ -49,12 +59,14 @@ class Server:
         match request:
             case {"do": "load", "path": path, "digest": digest}:
                 self._path = path
-                self._code = UserCode(_load(path, digest))
+                self._module, self._script = _load(path, digest)
                 return {}
             case {"do": "describe"}:
-                return _describe(self._code)
+                return _describe(self._code(request), self._module, self._script)
+            case {"do": "compare", "row": row, "answers": answers}:
+                return {"rewards": list(comparing(self._code(request), row, answers))}
             case {"do": "begin", "number": number, "row": row, "global_step": step}:
-                self._attempts[number] = Attempt(self._code, row, step)
+                self._attempts[number] = Attempt(self._code(request), row, step)
                 return {"reply": self._attempts[number].prompt}
             case {"do": "step", "number": number, "answer": answer}:
                 outcome = self._attempts[number].step(**answer)
@@ -62,6 +74,12 @@ class Server:
                     del self._attempts[number]
                 return outcome
         return self._attempts.pop(request["number"]).finish()
+
+    def _code(self, request: Json) -> UserCode:
+        follows = request.get("follows_script", False)
+        if follows not in self._codes:
+            self._codes[follows] = UserCode(self._module, self._script if follows else None)
+        return self._codes[follows]
 
     def _failure(self, error: BaseException) -> Json:
         frames = traceback.walk_tb(error.__traceback__)
@@ -83,7 +101,7 @@ class Server:
         return code.co_firstlineno if code and code.co_filename == self._path else None
 
 
-def _load(path: str, digest: str) -> ModuleType:
+def _load(path: str, digest: str) -> tuple[ModuleType, Script]:
     """Imports the file from exactly the bytes whose digest was checked."""
     source = Path(path).read_bytes()
     if hashlib.sha256(source).hexdigest() != digest:
@@ -91,19 +109,32 @@ def _load(path: str, digest: str) -> ModuleType:
     sys.modules[MODULE_NAME] = module = ModuleType(MODULE_NAME)
     module.__file__ = path
     exec(compile(source, path, "exec", dont_inherit=True), vars(module))
-    return module
+    return module, Script(source)
 
 
-def _describe(code: UserCode) -> Json:
+def _describe(code: UserCode, module: ModuleType, script: Script) -> Json:
+    """The `reply` says in words what is used, and in a second line what seems to be left out."""
     environment = code.factory() if code.factory else None
     rewards = [*code.reward_funcs, code.step_of(environment)]
     rewards.append(getattr(environment, "get_reward", None))
     if not any(rewards):
         raise Misuse("has neither `step` nor `get_reward`, and no function rewards", code.factory)
+    names, tools = [name_of(each) for each in rewards if each], code.tools_of(environment)
+    weighted = zip_longest(names, code.reward_weights, fillvalue=1.0)
+    used = ", ".join(f"{name} times {w:g}" if w != 1 else f"{name}" for name, w in weighted)
+    left_out = [
+        name
+        for name, each in vars(module).items()
+        if inspect.isfunction(each) and each not in (*rewards, *tools.values())
+        if name not in script.mentions and not name.startswith("_")
+        if takes_completions(each)
+        or (each.__module__ == MODULE_NAME and "Args:" in f"{each.__doc__}")
+    ]
     return {
-        "rewards": [name_of(function) for function in rewards if function],
+        "reply": f"rewards: {used}; tools: {', '.join(tools) or 'none'}\n{', '.join(left_out)}",
+        "rewards": names,
         "has_environment": code.factory is not None,
-        "tools": [_schema(tool) for tool in code.tools_of(environment).values()],
+        "tools": [_schema(tool) for tool in tools.values()],
     }
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from pydantic import BaseModel, JsonValue
 
 from p2pdiloco.data.records import PromptRow
+from p2pdiloco.spec.section import added
 
 CONTENTS_FILE = "contents.json"
 TRAINING, HELD_OUT = "training", "held-out"
@@ -36,6 +37,8 @@ class Contents(BaseModel):
     columns: list[str] = []
     num_training_rows: int = 0
     num_held_out_rows: int = 0
+    follows_script: bool = added(False)
+    """Whether the file's call of TRL's trainer defines the task, as it does from protocol 8 on."""
 
 
 def read_row(folder: Path, part: str, index: int) -> PromptRow:

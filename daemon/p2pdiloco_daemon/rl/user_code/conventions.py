@@ -7,6 +7,8 @@ from functools import cached_property
 from types import ModuleType
 from typing import Any
 
+from p2pdiloco_daemon.rl.user_code.script import FOLLOWED, Script, Unreadable
+
 Function = Callable[..., Any]
 
 
@@ -19,9 +21,11 @@ class Misuse(Exception):
 
 
 class UserCode:
-    """The task that a user's module defines. Raises `Misuse` if it defines none."""
+    """The task that a user's module defines. Raises `Misuse` if it defines none. With its `script`,
+    what that passes to TRL's trainer takes the place of the module's names."""
 
-    def __init__(self, module: ModuleType) -> None:
+    def __init__(self, module: ModuleType, script: Script | None = None) -> None:
+        self.follows_script = script is not None
         names = vars(module)
         own = [
             value
@@ -30,7 +34,8 @@ class UserCode:
             if getattr(value, "__module__", None) == module.__name__
         ]
         own = list({id(value): value for value in own}.values())
-        self.reward_funcs = _functions(names, "reward_funcs", list(filter(_takes_completions, own)))
+        names = names | (_passed_in(script, names) if script else {})
+        self.reward_funcs = _functions(names, "reward_funcs", list(filter(takes_completions, own)))
         self.reward_weights = _weights(names.get("reward_weights"), len(self.reward_funcs))
         self._tools = _functions(names, "tools", [])
         self._follows_trl = names.get("environment_factory") is not None
@@ -82,8 +87,22 @@ def name_of(function: Function) -> str:
     return str(getattr(function, "__name__", type(function).__name__))
 
 
-def _takes_completions(value: Function) -> bool:
+def takes_completions(value: Function) -> bool:
     return not inspect.isclass(value) and "completions" in inspect.signature(value).parameters
+
+
+def _passed_in(script: Script, names: Mapping[str, Any]) -> dict[str, Any]:
+    passed = {}
+    for key in sorted({each.key for each in script.arguments}.intersection(FOLLOWED)):
+        try:
+            passed[key] = script.value_of(key, names)
+        except Unreadable as error:
+            if key not in names:
+                raise Misuse(
+                    f"the script's `{key}` cannot be read, since {error}; add `{key} = ...` at the "
+                    "top level of the file"
+                ) from None
+    return passed
 
 
 def _functions(names: Mapping[str, Any], name: str, default: list[Function]) -> list[Function]:

@@ -116,7 +116,8 @@ class OwnTask:
     def begin(self, seed: int) -> Dialogue:
         try:
             row = self.row_of(seed)
-            history = History.of({"do": "begin", "row": row, "global_step": self._step, "of": seed})
+            request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
+            history = History.of(request | self._conventions)
             prompt = self._prompt(row, history)
         except EnvironmentFailed as error:
             self._failures.add(str(error))
@@ -135,8 +136,20 @@ class OwnTask:
             raise EnvironmentFailed(cause) from error
         return dict.fromkeys(contents.columns) | row
 
+    def comparing(self, seed: int, group: Sequence[Completion]) -> list[str]:
+        """Returns the reward functions that compare the answers of a group, if they get it whole.
+        The process must be running."""
+        request = {"do": "compare", "row": self.row_of(seed), "answers": list(map(_answer, group))}
+        timeout_s = 3 * len(group) * self._process.code.timeout_s
+        return self._process.ask(request | self._conventions, timeout_s).rewards
+
     def close(self) -> None:
         self._process.close()
+
+    @property
+    def _conventions(self) -> dict[str, bool]:
+        """Empty in earlier runs, since a request seeds the code's `random`."""
+        return {"follows_script": True} if self.contents.follows_script else {}
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
         has_reset = self.contents.has_environment
@@ -177,8 +190,7 @@ class _Dialogue:
         self._history = history
 
     def step(self, completion: Completion) -> Observed | Replied | Ended | Failed:
-        answer = {"text": completion.text, "message": completion.message}
-        return self._then({"do": "step", "answer": {**answer, "tokens": completion.tokens}})
+        return self._then({"do": "step", "answer": _answer(completion)})
 
     def truncate(self) -> Ended | Failed:
         outcome = self._then({"do": "finish"})
@@ -197,3 +209,7 @@ class _Dialogue:
     def _failed(self, cause: str) -> Failed:
         self._failures.add(cause)
         return Failed(cause)
+
+
+def _answer(completion: Completion) -> dict[str, object]:
+    return {"text": completion.text, "message": completion.message, "tokens": completion.tokens}
