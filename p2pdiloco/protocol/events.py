@@ -380,6 +380,13 @@ class DispatcherIdle:
 
 
 @dataclass(frozen=True, slots=True)
+class CodeFailed:
+    """In an rl run: this machine cannot run the owner's code, though others can."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class SettleAsked:
     """Open and join no more rounds; reach the newest heads and stay there."""
 
@@ -397,7 +404,8 @@ ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPull
 AuditEvent = MergeAudited | AuditFailed
 CheckEvent = FallbackKept | ModelScored
 MergeEvent = RoundMerged | GroupMerged | MergeFailed
-QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | DispatcherIdle
+RolloutEvent = DispatcherIdle | CodeFailed
+QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | RolloutEvent
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed

@@ -50,6 +50,8 @@ IDLE_S = 60.0
 """A synchronizer that timed out is skipped at once for this long, doubled each time, so that an
 unresponsive peer does not cost a timeout in every term that it leads."""
 IDLE_MAX_S = 3600.0
+ASIDE_S = 600.0
+"""A node on which the owner's code fails stays out of the rounds for this long, and tries again."""
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
 REFUSALS_KEPT = 64
@@ -201,6 +203,7 @@ class CoreState:
     """These three are kept by `standstill.py`."""
     check_is_put_off: bool = False
     """Whether lone work waits for this node's learner, which is paused, idle or starting."""
+    aside_until: float = float("-inf")
     why_work_is_refused: str = ""
     """Why this node last refused lone work, until it takes that, or a witnessed merge."""
     batches_tag: int = 0
@@ -396,7 +399,11 @@ class CoreState:
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
         is_behind = self.going_back or self.check_is_put_off
-        return self._whole and not (self.settling or self.gone or is_behind)
+        return self._whole and not (self.settling or self.gone or is_behind or self.stands_aside)
+
+    @property
+    def stands_aside(self) -> bool:
+        return self.now < self.aside_until
 
     @property
     def ready_peers(self) -> list[PeerId]:

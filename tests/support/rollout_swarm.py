@@ -7,7 +7,7 @@ import asyncio
 import math
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -27,6 +27,7 @@ from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco_daemon.peers.client import Busy, Refused, Unreachable
+from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
 from p2pdiloco_daemon.rl.dispatch.share_receiver import (
@@ -224,6 +225,7 @@ class Node:
         self.worker = Worker(version=world.version)
         self.learnt: list[tuple[int, tuple[int, ...]]] = []
         """(step, trajectories) of each share that its learner got."""
+        self.episodes: list[Episode] = []
         self.steps = 0
         self.blamed: list[tuple[PeerId, str]] = []
         self.notes: list[str] = []
@@ -233,6 +235,7 @@ class Node:
             rulebook_of=rollout_config,
             replayed_share=world.replayed_shares.get(name, world.replayed_share),
             rng=random.Random(name),
+            arbiter=world.arbiter_of(name),
         )
         self.receiver = ShareReceiver(
             self,
@@ -283,6 +286,7 @@ class Node:
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         trajectories = tuple(unpack(data).trajectory for data in episodes)
         self.learnt.append((step, trajectories))
+        self.episodes += map(unpack, episodes)
         learning = asyncio.create_task(self._learn(step))
         self._learning.add(learning)
         learning.add_done_callback(self._learning.discard)
@@ -396,6 +400,7 @@ class World:
     replayed_share: float = 0.0
     replayed_shares: dict[PeerId, float] = field(default_factory=dict)
     """Of those nodes that look at more, or less."""
+    arbiter_of: Callable[[PeerId], Arbiter | None] = lambda _name: None
     version: int = 0
     dead: dict[PeerId, float] = field(default_factory=dict)
     """Since when."""

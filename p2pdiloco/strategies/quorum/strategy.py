@@ -8,7 +8,7 @@ from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import REPORTERS_MAX
-from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.state import ASIDE_S, Lease
 from p2pdiloco.protocol.wire import (
     Committed,
     ContributionReady,
@@ -143,6 +143,12 @@ class QuorumStrategy(Strategy):
                 self.fetcher.state_reached(event)
             case events.DispatcherIdle(reason):
                 synchronizer.skip_synchronizer(state.registers[0], reason)
+            case events.CodeFailed(reason) if not state.stands_aside:
+                state.aside_until = state.now + ASIDE_S
+                state.note(f"this node steps aside for {ASIDE_S / 60:.0f} minutes: {reason}")
+                self.heartbeats.broadcast()
+            case events.CodeFailed():
+                pass
             case _:
                 raise AssertionError(f"{event} in a run with synchronizers")
 
@@ -202,6 +208,8 @@ class QuorumStrategy(Strategy):
 
     def describe(self, peers: str, activity: str) -> str:
         state = self.state
+        if state.stands_aside:
+            return f"Standing aside for {ASIDE_S / 60:.0f} minutes; the run goes on with {peers}."
         if state.lacks_quorum:
             return (
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "

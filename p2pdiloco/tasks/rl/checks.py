@@ -16,20 +16,23 @@ episodes. The verifier needs the weights of the version, and trusts its own.
 
 An environment may fail on one machine and not on another, for example by a time limit, and nobody
 is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the
-verifier's own environment fails, the episode is `UNCHECKED` and must not be learnt from.
+verifier's own environment fails, the episode is `UNCHECKED` and must not be learnt from. The
+owner's code may also waver, so a refusal that rests on its `result` proves nothing by itself
+(dispatch/disputes.py).
 """
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum
+from hashlib import blake2b
 
 from p2pdiloco.learn.text import Tokenizer
 from p2pdiloco.rollout.request import Request, Token
 from p2pdiloco.tasks.rl.assignment import StepTasks
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed, Task
-from p2pdiloco.tasks.rl.episodes import Episode
+from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.formats import Format
 
 REWARD_TOLERANCE = 1e-6
@@ -61,6 +64,8 @@ class Refusal:
     reason: Reason
     position: int
     """The index of the first affected token."""
+    result: str = field(default="", compare=False)
+    """What the environment gave here, if that is the defect: a digest, or why it has failed."""
 
     def __str__(self) -> str:
         return f"{self.reason.value} (token {self.position})"
@@ -79,6 +84,8 @@ class Verdict:
     """Whether a verifier that rounds differently might accept the episode."""
     evidence: float = 0.0
     """That of the last turn against its worker, from a tolerant replay (tolerance.py)."""
+    result: str = field(default="", compare=False)
+    """That of the `Refusal`."""
 
     @classmethod
     def of(cls, refusal: Refusal | None, evidence: float = 0.0) -> "Verdict":
@@ -86,7 +93,12 @@ class Verdict:
             return cls(evidence=evidence)
         is_unchecked = refusal.reason is Reason.UNCHECKED
         is_borderline = refusal.reason is Reason.BEYOND_ROUNDING
-        return cls(str(refusal), refusal.position, is_unchecked, is_borderline, evidence)
+        text, position = str(refusal), refusal.position
+        return cls(text, position, is_unchecked, is_borderline, evidence, refusal.result)
+
+    def excused(self) -> "Verdict":
+        """Returns the verdict for an environment that may waver."""
+        return replace(self, is_unchecked=True) if self.result else self
 
     @property
     def is_invalid(self) -> bool:
@@ -122,8 +134,8 @@ def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """Checks everything but the policy's choices, and returns None if it is valid."""
     try:
         played = _played(episode, rules)
-    except EnvironmentFailed:
-        return Refusal(Reason.UNCHECKED, 0)
+    except EnvironmentFailed as error:
+        return Refusal(Reason.UNCHECKED, 0, str(error))
     return played if isinstance(played, Refusal) else _end_refusal(episode, played)
 
 
@@ -131,9 +143,23 @@ def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """Like `check_transcript`, for a partial episode."""
     try:
         resumed = resume(episode, rules)
-    except EnvironmentFailed:
-        return Refusal(Reason.UNCHECKED, 0)
+    except EnvironmentFailed as error:
+        return Refusal(Reason.UNCHECKED, 0, str(error))
     return resumed if isinstance(resumed, Refusal) else None
+
+
+def placeholder(step: int, trajectory: int) -> Episode:
+    """Returns the failed episode that stands for a lost one. It has one token, since a round merges
+    only learners that have counted some."""
+    answers = (Answer(1, (0.0,), (step,)),)
+    return Episode(
+        step=step,
+        trajectory=trajectory,
+        tokens=(0, 0),
+        answers=answers,
+        reward=0.0,
+        has_failed=True,
+    )
 
 
 def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
@@ -145,10 +171,10 @@ def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     if isinstance(played, Refusal):
         return played
     if played.episode is not None or episode.is_cut:
-        return Refusal(Reason.WRONG_END, len(played.tokens))
+        return _differs(Reason.WRONG_END, len(played.tokens), played)
     if episode.tokens != tuple(played.tokens):
         difference = _first_difference(episode.tokens, played.tokens)
-        return Refusal(Reason.WRONG_TRANSCRIPT, difference)
+        return _differs(Reason.WRONG_TRANSCRIPT, difference, played)
     if episode.reward:
         return Refusal(Reason.WRONG_REWARD, len(played.tokens))
     return played
@@ -167,10 +193,10 @@ def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     for answer in episode.answers:
         written = tuple(conversation.tokens)
         if conversation.episode is not None:
-            return Refusal(Reason.WRONG_END, len(written))
+            return _differs(Reason.WRONG_END, len(written), conversation)
         if episode.tokens[: answer.start] != written:
             reason = Reason.WRONG_TRANSCRIPT if conversation.turn else Reason.WRONG_PROMPT
-            return Refusal(reason, _first_difference(episode.tokens, written))
+            return _differs(reason, _first_difference(episode.tokens, written), conversation)
         chosen = episode.tokens[answer.start : answer.end]
         if not _has_valid_end(chosen, conversation.request()):
             return Refusal(Reason.WRONG_LENGTH, answer.end - 1)
@@ -209,13 +235,18 @@ def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None
     end = len(conversation.tokens)
     if episode.tokens != tuple(conversation.tokens):
         difference = _first_difference(episode.tokens, conversation.tokens)
-        return Refusal(Reason.WRONG_TRANSCRIPT, difference)
+        return _differs(Reason.WRONG_TRANSCRIPT, difference, conversation)
     expected = conversation.episode
     if expected is None or expected.is_cut != episode.is_cut:
-        return Refusal(Reason.WRONG_END, end)
+        return _differs(Reason.WRONG_END, end, conversation)
     if not math.isclose(expected.reward, episode.reward, rel_tol=REWARD_TOLERANCE, abs_tol=1e-12):
-        return Refusal(Reason.WRONG_REWARD, end)
+        return _differs(Reason.WRONG_REWARD, end, conversation)
     return None
+
+
+def _differs(reason: Reason, position: int, ours: Conversation) -> Refusal:
+    result = repr((ours.tokens, ours.episode and ours.episode.reward)).encode()
+    return Refusal(reason, position, blake2b(result, digest_size=8).hexdigest())
 
 
 def _first_difference(tokens: Sequence[int], others: Sequence[int]) -> int:

@@ -1,5 +1,6 @@
 """Dispatches turns, verifies episodes, and sends shares to learners.
 
+arbiter         Decides who is at fault where the owner's code gives other results than at a peer.
 checker         Verifies peers' episodes with this node's rollout worker.
 client          The client of peers' rollout workers, which `routes` serves.
 dispatcher      Dispatches the rollouts of an rl run while this node is elected.

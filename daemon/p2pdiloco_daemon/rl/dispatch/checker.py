@@ -9,8 +9,10 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
 from p2pdiloco_daemon.rl.worker.interface import (
     RolloutsBusy,
 )
@@ -32,6 +34,8 @@ class Checker:
     rulebook_of: Callable[[int], RolloutConfig]
     replayed_share: float
     rng: random.Random
+    arbiter: Arbiter | None = None
+    """Only with the owner's code. The built-in environments never waver."""
 
     def replaying_all(self) -> "Checker":
         return replace(self, replayed_share=1.0)
@@ -43,7 +47,37 @@ class Checker:
     async def verdicts(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
     ) -> Sequence[Verdict]:
-        """Returns the verdict on each well-formed episode, complete or partial."""
+        """Returns the verdict on each well-formed episode, complete or partial. The results
+        of the owner's code convict nobody here."""
+        found = await self._of_worker(step, episodes, replayed, ended)
+        if found is None:
+            found = await asyncio.to_thread(self._transcripts, step, episodes, ended)
+        return [verdict.excused() for verdict in found] if self.arbiter else found
+
+    async def judge(
+        self,
+        peer: PeerId,
+        step: int,
+        data: bytes,
+        *,
+        replays: bool,
+        ended: bool,
+        is_generator: bool,
+    ) -> Verdict:
+        """Like `verdicts` for one episode, which the arbiter also weighs against its sender."""
+        found = await self._of_worker(step, [data], (0,) if replays else (), ended)
+        if found is None:  # A second opinion would come from the same process as the first.
+            [verdict] = await asyncio.to_thread(self._transcripts, step, [data], ended)
+            return verdict.excused() if self.arbiter else verdict
+        if self.arbiter is None:
+            return found[0]
+        return await self.arbiter.weigh(
+            peer, data, found[0], ended=ended, is_generator=is_generator
+        )
+
+    async def _of_worker(
+        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
+    ) -> list[Verdict] | None:
         give_up_at = asyncio.get_running_loop().time() + POLICY_WAIT_S
         while (own := self.own()) and own.is_ready:
             try:
@@ -55,7 +89,7 @@ class Checker:
                 if asyncio.get_running_loop().time() >= give_up_at:
                     break
             await asyncio.sleep(RETRY_S)
-        return await asyncio.to_thread(self._transcripts, step, episodes, ended)
+        return None
 
     def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[Verdict]:
         rules, check = self.rulebook_of(step), check_transcript if ended else check_history

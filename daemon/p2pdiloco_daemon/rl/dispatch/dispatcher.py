@@ -16,10 +16,12 @@ from functools import partial
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import placeholder
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
 from p2pdiloco.tasks.rl.dispatch.turns import Step
+from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.share_receiver import ShareReceiver
@@ -38,7 +40,7 @@ PING_S = 15.0
 """Every member is pinged this often, several times within its dispatcher timeout."""
 POLL_S = 0.25
 RETRY_S = 5.0
-"""The delay before a step in which no trajectory ended is retried."""
+"""The delay before a step in which no trajectory ended is passed over."""
 
 
 class Dispatcher:
@@ -148,16 +150,22 @@ class Dispatcher:
             step, self._rules, self._swarm, self._worker_of, self._reputation, checker
         )
         await rollout.run()
-        groups = rollout.buffer.ended()
-        if not groups:
-            self._swarm.note(f"step {version} brought nothing to learn from; it is tried again")
-            await asyncio.sleep(RETRY_S)
-            return
+        groups = rollout.buffer.ended() or await self._pass_over(step)
         recheck = partial(self._recheck, rollout)
         self._sender = ShareSender(
             version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
         )
         await self._sender.run()
+
+    async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
+        """Returns groups of failed episodes. Only a merge leads to other tasks."""
+        self._swarm.note(
+            f"step {step.number} brought nothing to learn from, and is passed over: its prompts"
+            " leave no room within data.sequence_length, or the task's code or the workers failed"
+        )
+        await asyncio.sleep(RETRY_S)
+        firsts = enumerate(range(0, step.num_trajectories, step.group_size))
+        return {group: [pack(placeholder(step.number, first))] for group, first in firsts}
 
     async def _ping_all(self) -> None:
         while True:

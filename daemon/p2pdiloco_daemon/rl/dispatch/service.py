@@ -7,6 +7,7 @@ from aiohttp import ClientSession, web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import ASIDE_S
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
@@ -15,6 +16,7 @@ from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of
 from p2pdiloco_bootstrap.libp2p.serving import Traffic, sender
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.client import RemoteWorker, WorkerClient, worker_client
 from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
@@ -43,11 +45,13 @@ class RlService:
         self._traffic = traffic
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
+        rules_of = partial(rulebook_of, self._spec, signed.run_id, task=task)
         self._checker = Checker(
             own=lambda: self.rollouts,
-            rulebook_of=partial(rulebook_of, self._spec, signed.run_id, task=task),
+            rulebook_of=rules_of,
             replayed_share=rl.replayed_share,
             rng=random.SystemRandom(),
+            arbiter=Arbiter(rules_of, self._step_aside) if rl.code else None,
         )
         self._shares = ShareReceiver(
             self._swarm, rl.group_size, self._checker, lambda: self.learner
@@ -82,6 +86,11 @@ class RlService:
 
     def status(self) -> view.Dispatching:
         return self._dispatcher.status() if self._dispatcher else view.Dispatching()
+
+    def _step_aside(self, reason: str) -> None:
+        self._swarm.step_aside(reason)
+        if self.rollouts:
+            self.rollouts.rest(reason, ASIDE_S)
 
     def _worker(self, client: WorkerClient, peer: PeerId) -> Worker:
         if peer != self._swarm.me:

@@ -9,8 +9,9 @@ counts once, whoever sends it. A restarted learner gets its share again.
 
 The sender checks every transcript, so it is blamed for an invalid one at once. It replays only a
 sample of the tokens, so the first invalid token is reported to it, and the second is blamed on it.
-Nobody is blamed for an episode that cannot be checked here, or that only just fails a tolerant
-replay, which the sender's rounding may have passed. The learner does not get those.
+Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter`), or
+that only just fails a tolerant replay, which the sender's rounding may have passed. The learner
+gets placeholders for those.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.tasks.rl.checks import Verdict
-from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, unpack
+from p2pdiloco.tasks.rl.checks import Verdict, placeholder
+from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, pack, unpack
 from p2pdiloco_bootstrap.libp2p.serving import sender
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
@@ -66,6 +67,9 @@ class Share:
     trajectories: set[int] = field(default_factory=set)
 
 
+_Judged = tuple[bytes, Verdict]
+
+
 class _WireShare(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
@@ -100,8 +104,8 @@ class ShareReceiver:
         """Peers with a share in progress. Each may have one, because shares are large."""
         self._doubted: tuple[PeerId, int] | None = None
         """The sender and step of the last disputed share."""
-        self._verified: tuple[tuple[int, str | None] | None, dict[int, bytes]] = (None, {})
-        """A step and state, and its episodes that are verified but not yet accepted."""
+        self._verified: tuple[tuple[int, str | None] | None, dict[int, _Judged]] = (None, {})
+        """A step and state, and its episodes that are judged but not yet accepted."""
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_post(SHARE_PATH, self._post)
@@ -137,7 +141,7 @@ class ShareReceiver:
                     f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
                     f" the first: {next(iter(unusable.values())).refusal}"
                 )
-            part = tuple(data for trajectory, data in new.items() if trajectory not in unusable)
+            part = tuple((new | {t: pack(placeholder(step, t)) for t in unusable}).values())
             share.parts.append(part)
             share.trajectories.update(new)
             self._share = share
@@ -168,7 +172,7 @@ class ShareReceiver:
         step = share.step
         try:
             async with asyncio.timeout(CHECK_S):
-                refused, is_token = await self._refused(share, episodes)
+                refused, is_token = await self._refused(peer, share, episodes)
         except TimeoutError as error:
             raise NotYet(f"the checks of a share took more than {CHECK_S:.0f} s") from error
         if self._swarm.version == step and self._swarm.head != share.head:
@@ -183,27 +187,32 @@ class ShareReceiver:
         raise ShareDoubted(text)
 
     async def _refused(
-        self, share: Share, episodes: Mapping[int, bytes]
+        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
     ) -> tuple[dict[int, Verdict], bool]:
         """Returns the refusals up to the first proven defect, and whether that is a token. Resumes
         after a timeout."""
-        if self._verified[0] != (share.step, share.head):
-            self._verified = ((share.step, share.head), {})
-        verified = self._verified[1]
-        left = {t: data for t, data in episodes.items() if verified.get(t) != data}
-        verdicts = await self._checker.verdicts(share.step, list(left.values()), (), ended=True)
-        refused = {t: verdict for t, verdict in zip(left, verdicts, strict=True) if verdict.refusal}
-        if any(map(_is_proven, verdicts)):
-            return refused, False
-        for trajectory, data in left.items():
-            if trajectory not in refused and self._checker.should_replay():
-                [verdict] = await self._checker.verdicts(share.step, [data], (0,), ended=True)
-                if verdict.refusal:
-                    refused[trajectory] = verdict
+        step, checker = share.step, self._checker
+        if self._verified[0] != (step, share.head):
+            self._verified = ((step, share.head), {})
+        judged, refused = self._verified[1], {}
+        for trajectory, data in episodes.items():
+            if trajectory < EPISODES_MAX and data == pack(placeholder(step, trajectory)):
+                continue
+            known, verdict = judged.get(trajectory, (None, Verdict()))
+            if known != data:
+                self._require_dispatcher(peer, step)
+                verdict = await checker.judge(
+                    peer, step, data, replays=False, ended=True, is_generator=False
+                )
                 if _is_proven(verdict):
-                    return refused, True
-            if trajectory not in refused:
-                verified[trajectory] = data
+                    return {trajectory: verdict}, False
+                if not verdict.refusal and checker.should_replay():
+                    [verdict] = await checker.verdicts(step, [data], (0,), ended=True)
+                if _is_proven(verdict):
+                    return {trajectory: verdict}, True
+                judged[trajectory] = data, verdict
+            if verdict.refusal:
+                refused[trajectory] = verdict
         return refused, False
 
     def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:

@@ -3,7 +3,7 @@
 One task owns the placement; each placed turn is a task that ends in an event. A result counts only
 if it answers the request, extends its history and has a valid transcript; a random sample is also
 replayed. A worker that fails these checks is suspended, and its turns of this step are regenerated.
-A turn whose transcript cannot be checked here ends its episode as failed.
+A turn whose transcript cannot be confirmed here ends its episode as failed.
 
 Unless the run is exact, a turn that is generated twice may differ. The first result counts.
 """
@@ -107,6 +107,9 @@ class StepRollout:
         self._turns: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
         self._verifying: set[tuple[PeerId, TurnId]] = set()
         """Turns whose result has arrived and is being verified."""
+        self._answered_at: dict[PeerId, float] = {}
+        self._refused: defaultdict[PeerId, set[int]] = defaultdict(set)
+        """The trajectories that each worker has refused since its last result."""
         self._children: set[asyncio.Task[None]] = set()
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._given_up: list[GiveUp] = []
@@ -162,8 +165,9 @@ class StepRollout:
     def _execute(self, tasks: asyncio.TaskGroup, action: Action) -> None:
         match action:
             case Place(worker, turn):
-                if (worker, turn) in self._verifying:
-                    return  # The earlier result is still being verified, and will answer this.
+                pending = self._turns.get((worker, turn))
+                if pending and not (pending.done() or pending.cancelling()):
+                    return  # The earlier request is still under way, and will answer this.
                 history = self.buffer.history(turn)
                 if history is None or worker not in self._present:
                     self._inbox.put_nowait(TurnFailed(worker, turn, "it is no longer wanted there"))
@@ -172,9 +176,9 @@ class StepRollout:
                     tasks, self._run_turn(worker, turn, history), f"{turn} at {worker}"
                 )
                 self._turns[worker, turn] = play
-                play.add_done_callback(lambda _: self._turns.pop((worker, turn), None))
+                play.add_done_callback(partial(self._forget, (worker, turn)))
             case Withdraw(worker, turn, reason, is_overdue):
-                if is_overdue and (worker, turn) in self._verifying:
+                if is_overdue and ((worker, turn) in self._verifying or self._is_at_work(worker)):
                     return
                 if pending := self._turns.get((worker, turn)):
                     pending.cancel()
@@ -184,6 +188,15 @@ class StepRollout:
                 self._given_up.append(action)
             case _:
                 assert_never(action)
+
+    def _forget(self, key: tuple[PeerId, TurnId], play: asyncio.Task[None]) -> None:
+        if self._turns.get(key) is play:
+            del self._turns[key]
+
+    def _is_at_work(self, worker: PeerId) -> bool:
+        """The owner's code takes one answer at a time, so a late turn may only be in its queue."""
+        silent_s = self._now() - self._answered_at.get(worker, float("-inf"))
+        return self._checker.arbiter is not None and silent_s < self._rules.turn_s_min
 
     def _start(
         self, tasks: asyncio.TaskGroup, work: Coroutine[Any, Any, None], name: str
@@ -279,12 +292,24 @@ class StepRollout:
             result, num_reused = await self._request_with_retries(worker, turn, history)
         except PeerError as error:
             self._reject(worker, str(error))
+        except TurnRefused as error:
+            self._on_refusal(worker, turn, str(error))
         except Expected as error:
             self._failed(worker, _describe(error))
         else:
+            self._answered_at[worker] = self._now()
+            self._refused.pop(worker, None)
             await self._verify(worker, turn, history, result, num_reused)
         finally:
             self._verifying.discard((worker, turn))
+
+    def _on_refusal(self, worker: PeerId, turn: TurnId, reason: str) -> None:
+        """One refused trajectory may be at fault itself, and must not cost the worker's others."""
+        self._refused[worker].add(turn.trajectory)
+        if len(self._refused[worker]) > 1:
+            self._failed(worker, reason)
+        else:
+            self._inbox.put_nowait(TurnFailed(worker, turn, reason))
 
     async def _request_with_retries(
         self, worker: PeerId, turn: TurnId, history: bytes
@@ -323,7 +348,7 @@ class StepRollout:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
             return
         if worker != self._swarm.me:
-            result, verdict = await self._judge(result)
+            result, verdict = await self._judge(worker, result)
         if not verdict.refusal and self._reputation.is_convicted_by(worker, verdict.evidence):
             verdict = Verdict("its turns together are further off than rounding explains")
         if verdict.refusal:
@@ -339,15 +364,17 @@ class StepRollout:
         else:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
 
-    async def _judge(self, result: Grown) -> tuple[Grown, Verdict]:
-        """Checks a result. If the environment fails here, checks and returns it as failed."""
-        replayed = (0,) if self._checker.should_replay() else ()
-        check = partial(self._checker.verdicts, self.step.number, replayed=replayed)
+    async def _judge(self, worker: PeerId, result: Grown) -> tuple[Grown, Verdict]:
+        """Checks a result. If the environment does not confirm it, checks and returns it as
+        failed."""
+        checker, step, replays = self._checker, self.step.number, self._checker.should_replay()
         async with self._checks:
-            [verdict] = await check([result.data], ended=result.is_ended)
+            verdict = await checker.judge(
+                worker, step, result.data, replays=replays, ended=result.is_ended, is_generator=True
+            )
             if verdict.is_unchecked:
                 result = await asyncio.to_thread(result.as_failed)
-                [verdict] = await check([result.data], ended=True)
+                [verdict] = await checker.verdicts(step, [result.data], [0] * replays, ended=True)
         return result, verdict
 
     # ---------------------------------------------------------------- taking over
@@ -410,7 +437,7 @@ class StepRollout:
                 async with fetches:
                     played = await self._worker_of(worker).held(self.step.number, trajectory)
                     result = await asyncio.to_thread(_parse, b"", played, last)
-                    result, verdict = await self._judge(result)
+                    result, verdict = await self._judge(worker, result)
             except Expected as error:
                 self._unfetched[worker].append(_describe(error))
                 continue

@@ -51,6 +51,8 @@ class SwarmView:
         member = state.membership.members.get(peer)
         if not register.chain or (member and not self._may_share_lineage(member)):
             return False
+        if state.stands_aside:
+            return False
         near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
         drawn = (state.drawing(register.index, term, each).first for each in near)
         return peer == elected or peer in drawn
@@ -94,6 +96,10 @@ class SwarmView:
     def skip_synchronizer(self, reason: str) -> None:
         """Makes the core elect the next dispatcher."""
         self._shell.post(events.DispatcherIdle(reason))
+
+    def step_aside(self, reason: str) -> None:
+        """Makes the core neither dispatch nor learn for `ASIDE_S`."""
+        self._shell.post(events.CodeFailed(reason))
 
     def note(self, text: str) -> None:
         self._shell.tell(text)

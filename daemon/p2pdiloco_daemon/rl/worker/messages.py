@@ -193,6 +193,7 @@ class Checked:
     is_unchecked: bool = False
     is_borderline: bool = False
     evidence: float = 0.0
+    result: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,6 +163,14 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._is_installing = False
         self._got_message = False
         """Reset by each poll of `_watchdog`."""
+        self._rests_until = 0.0
+
+    def rest(self, reason: str, seconds: float) -> None:
+        """Ends the process for this reason. Its successor gets no policy for so long."""
+        self._rests_until = asyncio.get_running_loop().time() + seconds
+        self._invalidate()
+        if self._child:
+            self._give_up(self._child, reason)
 
     @contextmanager
     def answering(self, question: Question) -> Iterator[Answer]:
@@ -258,6 +266,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         served: Policy | None = None
         is_rl = self._options.spec.rl is not None
         poll_s = RL_POLL_S if is_rl else POLL_S
+        await asyncio.sleep(self._rests_until - asyncio.get_running_loop().time())
         while True:
             policy = self._options.newest() if child.is_ready else None
             pause_s = poll_s

@@ -1,6 +1,7 @@
 """The dispatcher's decisions: workers for turns, and learners for groups.
 
 concurrency       Limits a replica's concurrent trajectories by AIMD.
+disputes          Tells a faulty machine from an owner's code that wavers.
 placement         The dispatcher of one step's rollouts: which worker generates which turn.
 replicas          The dispatcher's model of one replica: its speed, cache and active turns.
 reputation        Keeps statistics on each worker, and suspends those that misbehave.

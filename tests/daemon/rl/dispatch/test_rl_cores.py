@@ -35,6 +35,7 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import ASIDE_S
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
@@ -319,6 +320,26 @@ def test_a_node_that_lives_and_does_not_dispatch_is_passed_over(tmp_path: Path) 
         swarm.nodes[lazy].dispatching.cancel()
         version = swarm.version()
         await swarm.until_version(version + 3, 1800)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("dispatches", [True, False])
+def test_a_node_that_steps_aside_holds_up_nobody_and_comes_back(
+    tmp_path: Path, dispatches: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pdiloco.strategies.quorum.strategy.ASIDE_S", ASIDE_S / 10)
+
+    async def scenario(swarm: RlSwarm) -> None:
+        swarm.start(A, B, C)
+        await swarm.until_version(2)
+        node = next(n for me, n in swarm.nodes.items() if (me == swarm.dispatcher()) == dispatches)
+        node.view.step_aside("no such module")
+        num_shares = len(node.learner.learnt)
+        await swarm.until_version(5, ASIDE_S / 10)
+        assert swarm.learnt(3) == swarm.learnt(4) == ALL
+        assert len(node.learner.learnt) == num_shares
+        await swarm.until(lambda: len(node.learner.learnt) > num_shares)
 
     play(tmp_path, scenario)
 

@@ -144,7 +144,7 @@ def test_a_turn_at_the_limit_does_not_get_the_dispatcher_blamed(
     cleo = Rounding(shortfall=tolerance.SHORTFALL_MAX - 0.1, turn_s=0.2)
     learnt = first_step(monkeypatch, world, {CLEO: cleo, BERT: Rounding(verifier_error=0.2)})
     assert "are not learnt from" in world.nodes[BERT].notes[0]
-    assert len(learnt) < NUM_TRAJECTORIES and not liars(world)
+    assert sum(not episode.has_failed for episode in learnt) < NUM_TRAJECTORIES and not liars(world)
 
 
 def test_a_turn_far_off_that_a_member_finds_is_pinned_on_its_worker(
@@ -170,5 +170,5 @@ def test_a_member_does_not_learn_from_a_reward_that_it_cannot_check(
 ) -> None:
     world = World()
     first_step(monkeypatch, world, {BERT: Rounding(has_environment=False)})
-    assert world.nodes[BERT].learnt == [(0, ())]
+    assert {episode.has_failed for episode in world.nodes[BERT].episodes} == {True}
     assert "its environment has failed on this machine" in world.nodes[BERT].notes[0]

@@ -1,0 +1,80 @@
+"""Decides who is at fault where the owner's code gives other results here than at a peer.
+
+Such an episode is never learnt from. Whether anybody is blamed depends on a second opinion, from
+the daemon's own process of the code (`disputes.py` has the rule).
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
+from p2pdiloco.tasks.rl.dispatch.disputes import Disputes, Finding
+from p2pdiloco.tasks.rl.episodes import Episode, unpack
+
+QUEUED_S = 5.0
+"""A second opinion that would wait longer is left out, so that slow code delays no step."""
+_TOO_OFTEN = "its results differ from ours far more often than the run's code differs from itself"
+
+
+class Arbiter:
+    """`step_aside` is called with the reason when this machine proves unable to run the code."""
+
+    def __init__(
+        self, rulebook_of: Callable[[int], RolloutConfig], step_aside: Callable[[str], None]
+    ) -> None:
+        self._rulebook_of = rulebook_of
+        self._step_aside = step_aside
+        self._disputes = Disputes()
+        self._lock = asyncio.Lock()
+
+    async def weigh(
+        self, peer: PeerId, data: bytes, verdict: Verdict, *, ended: bool, is_generator: bool
+    ) -> Verdict:
+        """Returns the verdict that holds, given the worker's. A failure that the peer reports is
+        doubted only if it `is_generator` of the last turn."""
+        if not verdict.result and (verdict.refusal or not ended):
+            return verdict
+        episode = await asyncio.to_thread(unpack, data)
+        if verdict.result:
+            finding = await self._on_dispute(episode, verdict, ended)
+        elif episode.has_failed:
+            finding = await self._on_failure(episode) if is_generator else None
+        else:
+            finding = Finding.AGREES
+        subject = episode.step, (verdict.is_invalid and verdict.result) or episode.tokens
+        now = asyncio.get_running_loop().time()
+        if not (finding and self._disputes.convicts(peer, finding, subject, now)):
+            return verdict.excused()
+        if finding is Finding.PEER_DIFFERS:
+            last = verdict.refusal or "the code has failed there, and not here"
+            return Verdict(f"{_TOO_OFTEN}; the last: {last}")
+        self._step_aside(f"the run's code fails here and not at other members: {verdict.result}")
+        return verdict
+
+    async def _on_dispute(self, episode: Episode, first: Verdict, ended: bool) -> Finding | None:
+        if (second := await self._second_opinion(episode, ended)) is None:
+            return None
+        if first.is_unchecked:
+            return Finding.FAILS_HERE if second.is_unchecked else Finding.WAVERS
+        return Finding.PEER_DIFFERS if second.result == first.result else Finding.WAVERS
+
+    async def _on_failure(self, episode: Episode) -> Finding | None:
+        second = await self._second_opinion(replace(episode, has_failed=False), ended=True)
+        return Finding.PEER_DIFFERS if second and not second.is_unchecked else None
+
+    async def _second_opinion(self, episode: Episode, ended: bool) -> Verdict | None:
+        check = check_transcript if ended else check_history
+        try:
+            async with asyncio.timeout(QUEUED_S):
+                await self._lock.acquire()
+        except TimeoutError:
+            return None
+        try:
+            refusal = await asyncio.to_thread(
+                lambda: check(episode, self._rulebook_of(episode.step))
+            )
+        finally:
+            self._lock.release()
+        return Verdict.of(refusal)
