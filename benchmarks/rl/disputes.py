@@ -19,7 +19,7 @@ from benchmarks.harness.reporting import RESULTS, table, write
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.disputes import Disputes, Finding
 
-EPISODES, CHEATS, CHEAT_EPISODES = 500_000, 200, 200
+EPISODES, CHEATS, CHEAT_EPISODES = 200_000, 200, 200
 FORGED_SHARES = (1.0, 0.3, 0.05)
 FORGED = -1
 PEER = PeerId("peer")
@@ -50,9 +50,9 @@ CODES = {
 
 def finding_of(theirs: int | None, first: int | None, second: int | None) -> Finding | None:
     """What a dispatcher's `Arbiter` makes of three results. None is a failure."""
-    if theirs is None:
-        return None if second is None else Finding.PEER_DIFFERS
-    if first == theirs:
+    if theirs is None and second is None:
+        return None
+    if theirs is not None and first == theirs:
         return Finding.AGREES
     if first != second:
         return Finding.WAVERS

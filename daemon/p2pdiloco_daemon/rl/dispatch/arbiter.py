@@ -5,17 +5,20 @@ the daemon's own process of the code (`disputes.py` has the rule).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.dispatch.disputes import Disputes, Finding
-from p2pdiloco.tasks.rl.episodes import Episode, unpack
+from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 
 QUEUED_S = 5.0
 """A second opinion that would wait longer is left out, so that slow code delays no step."""
 _TOO_OFTEN = "its results differ from ours far more often than the run's code differs from itself"
+
+Recheck = Callable[[bytes], Awaitable[Sequence[Verdict]]]
+"""Has the worker check a complete episode."""
 
 
 class Arbiter:
@@ -30,17 +33,17 @@ class Arbiter:
         self._lock = asyncio.Lock()
 
     async def weigh(
-        self, peer: PeerId, data: bytes, verdict: Verdict, *, ended: bool, is_generator: bool
+        self, peer: PeerId, data: bytes, verdict: Verdict, *, ended: bool, recheck: Recheck | None
     ) -> Verdict:
         """Returns the verdict that holds, given the worker's. A failure that the peer reports is
-        doubted only if it `is_generator` of the last turn."""
+        doubted only with a `recheck`: a dispatcher passes on those of others."""
         if not verdict.result and (verdict.refusal or not ended):
             return verdict
         episode = await asyncio.to_thread(unpack, data)
         if verdict.result:
             finding = await self._on_dispute(episode, verdict, ended)
         elif episode.has_failed:
-            finding = await self._on_failure(episode) if is_generator else None
+            finding = await self._on_failure(episode, recheck) if recheck else None
         else:
             finding = Finding.AGREES
         subject = episode.step, (verdict.is_invalid and verdict.result) or episode.tokens
@@ -60,9 +63,15 @@ class Arbiter:
             return Finding.FAILS_HERE if second.is_unchecked else Finding.WAVERS
         return Finding.PEER_DIFFERS if second.result == first.result else Finding.WAVERS
 
-    async def _on_failure(self, episode: Episode) -> Finding | None:
-        second = await self._second_opinion(replace(episode, has_failed=False), ended=True)
-        return Finding.PEER_DIFFERS if second and not second.is_unchecked else None
+    async def _on_failure(self, episode: Episode, recheck: Recheck) -> Finding | None:
+        """The worker comes second here, since a failure may take the code's whole time limit."""
+        scored = replace(episode, has_failed=False)
+        if (
+            second := await self._second_opinion(scored, ended=True)
+        ) is None or second.is_unchecked:
+            return None
+        [first] = await recheck(await asyncio.to_thread(pack, scored))
+        return Finding.PEER_DIFFERS if first.result == second.result else Finding.WAVERS
 
     async def _second_opinion(self, episode: Episode, ended: bool) -> Verdict | None:
         check = check_transcript if ended else check_history

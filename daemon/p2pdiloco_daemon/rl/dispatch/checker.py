@@ -71,8 +71,13 @@ class Checker:
             return verdict.excused() if self.arbiter else verdict
         if self.arbiter is None:
             return found[0]
-        return await self.arbiter.weigh(
-            peer, data, found[0], ended=ended, is_generator=is_generator
+
+        async def recheck(episode: bytes) -> Sequence[Verdict]:
+            return await self.verdicts(step, [episode], (), ended=True)
+
+        weigh = self.arbiter.weigh
+        return await weigh(
+            peer, data, found[0], ended=ended, recheck=recheck if is_generator else None
         )
 
     async def _of_worker(
