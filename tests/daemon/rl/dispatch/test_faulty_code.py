@@ -189,7 +189,7 @@ def test_forged_rewards_are_never_learnt_from_and_their_sender_is_shunned(rate: 
 @pytest.mark.parametrize(
     "broken", [pytest.param([CLEO], marks=pytest.mark.exhaustive), [BERT, CLEO]], ids=str
 )
-@pytest.mark.parametrize("part", ["prompt", "reply", "reward"])
+@pytest.mark.parametrize("part", [pytest.param("prompt", marks=pytest.mark.exhaustive), "reward"])
 def test_a_member_whose_code_cannot_run_says_why_and_steps_aside(
     part: str, broken: list[PeerId]
 ) -> None:
