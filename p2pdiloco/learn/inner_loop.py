@@ -20,8 +20,10 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import batch_loss
 from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
-from p2pdiloco.models.accelerators import is_out_of_memory
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
+from p2pdiloco.models.fit import Fit, product_type
+from p2pdiloco.models.frozen_ends import keep_embedding_on_host
+from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
@@ -33,6 +35,9 @@ between their draws."""
 REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
 """The steps after which a fit that ran out of memory is tried again. A failed try costs up to one
 step, and doubles the wait."""
+
+FORGET_SHAPES_STEPS = 32
+"""A device that keeps a graph for each shape frees them so often. Compiling takes a few steps."""
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -63,16 +68,24 @@ class FittedLoop(LocalModel):
         fit: Fit,
     ) -> None:
         super().__init__(model, spec, fragments, device, fit.precision)
+        self._traits = traits = traits_of(device)
+        product = product_type(fit.precision, traits)
+        if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
+            repeat_grouped_heads()
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
         self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
 
     def _with_room(self, accumulate: Callable[[], T], num_examples: int) -> T:
-        """Repeats a step's passes with smaller fits until they have the memory."""
+        """Repeats a step's passes with smaller fits until they and the moments have room."""
         self._regrow()
+        if self._traits.caches_shapes and self._steps_at_fit % FORGET_SHAPES_STEPS == 0:
+            forget_shapes(self._device)
         while True:
             try:
-                return accumulate()
+                result = accumulate()
+                self._optimizer.reserve()
+                return result
             except (MemoryError, RuntimeError) as error:
                 if not is_out_of_memory(error):
                     raise
@@ -203,6 +216,8 @@ class InnerLoop(MicroBatchLoop[Row]):
     ) -> None:
         fit = fit or Fit("bf16" if bf16 else "float32", spec.batch_size)
         super().__init__(model, spec, fragments, device, fit)
+        if fit.precision == "4bit" and not self._traits.shares_host_memory:
+            keep_embedding_on_host(self.model)
         self._stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None
 

@@ -22,13 +22,14 @@ class InnerOptimizer:
     def __init__(self, model: torch.nn.Module, spec: InnerSpec, device: torch.device) -> None:
         self.spec = spec
         """The settings, whose peak rates may be replaced between steps."""
-        self._device = device
-        self._fused = traits_of(device).fuses_adamw
+        is_fused = traits_of(device).fuses_adamw
+        self._counter_device = device if is_fused else "cpu"
+        """Where AdamW counts its steps."""
         self._parameters = trained_parameters(model)
         self._hidden = hidden_matrix_names(model) if spec.optimizer == "muon" else frozenset()
         hidden = [each for name, each in self._parameters.items() if name in self._hidden]
         rest = [each for name, each in self._parameters.items() if name not in self._hidden]
-        self._adam = _make_adam(rest, spec, self._fused) if rest else None
+        self._adam = _make_adam(rest, spec, is_fused) if rest else None
         self._muon = _make_muon(hidden, spec) if hidden else None
 
     def step(self, learning_rate: float) -> None:
@@ -39,6 +40,19 @@ class InnerOptimizer:
                 for group in optimizer.param_groups:
                     group["lr"] = rate
                 optimizer.step()
+
+    def reserve(self) -> None:
+        """Makes the moments that the next `step` needs. Unlike that step, this can be repeated if
+        memory runs out, and fused AdamW then allocates nothing."""
+        for name, parameter in self._parameters.items():
+            states = self._optimizer_of(name).state
+            if parameter.grad is not None and not states.get(parameter):
+                states[parameter] = {
+                    key: torch.zeros((), device=self._counter_device)
+                    if key == "step"
+                    else torch.zeros_like(parameter)
+                    for key in self._keys_of(name)
+                }
 
     def zero_grad(self) -> None:
         """Frees the gradients."""
@@ -66,7 +80,7 @@ class InnerOptimizer:
                 self._optimizer_of(name).state[self._parameters[name]] = state
 
     def _take_state(self, name: str, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-        keys = (muon.STATE_KEY,) if name in self._hidden else _ADAM_KEYS
+        keys = self._keys_of(name)
         if f"{keys[0]}/{name}" not in tensors:
             return {}  # never had a gradient
         state = {key: tensors.pop(f"{key}/{name}") for key in keys}
@@ -74,12 +88,13 @@ class InnerOptimizer:
         shape = parameter.shape
         if any(value.shape != shape for key, value in state.items() if key != "step"):
             raise ValueError(f"the moments of {name} are not of shape {tuple(shape)}")
-        # The fused AdamW counts on the parameter's device, the others on the CPU.
-        counter = self._device if self._fused else "cpu"
         return {
-            key: value.to(counter) if key == "step" else _placed_like(value, parameter)
+            key: value.to(self._counter_device) if key == "step" else _placed_like(value, parameter)
             for key, value in state.items()
         }
+
+    def _keys_of(self, name: str) -> tuple[str, ...]:
+        return (muon.STATE_KEY,) if name in self._hidden else _ADAM_KEYS
 
     def _optimizer_of(self, name: str) -> torch.optim.Optimizer:
         optimizer = self._muon if name in self._hidden else self._adam

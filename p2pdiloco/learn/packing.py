@@ -20,11 +20,15 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import balancing_coefficient, expert_modules
 from p2pdiloco.models.probes import PROBE_TOKENS, num_embeddings
 
 Row = Sequence[Example]
 """Examples that share one sequence of a batch."""
+
+WIDTH_MULTIPLE = 64
+"""Rows are padded to a multiple of this on a device that keeps a graph for each shape."""
 
 _ROUNDING_SHARE = 0.05
 """Logits that differ by more than this share of the largest one differ by more than bf16 rounds."""
@@ -65,6 +69,10 @@ def pack(examples: Sequence[Example]) -> list[Row]:
 def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
     """Builds the batch on the host, and moves it to the model's device in one copy."""
     width = max(sum(map(_length, row)) for row in rows)
+    device = next(model.parameters()).device
+    if traits_of(device).caches_shapes and isinstance(model, PreTrainedModel):
+        known = getattr(model.config.get_text_config(), "max_position_embeddings", width)
+        width = max(width, min(known, width + -width % WIDTH_MULTIPLE))
     inputs, following, is_wanted, is_real, positions = np.zeros((5, len(rows), width), np.int64)
     for index, row in enumerate(rows):
         start = 0
@@ -76,7 +84,7 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
             start += _length(example)
     wanted = np.flatnonzero(is_wanted)
     parts = [inputs.ravel(), following.ravel()[wanted], wanted, positions.ravel(), is_real.ravel()]
-    joined = torch.from_numpy(np.concatenate(parts)).to(next(model.parameters()).device)
+    joined = torch.from_numpy(np.concatenate(parts)).to(device)
     inputs_t, targets_n, wanted_n, positions_t, real_t = joined.split_with_sizes([*map(len, parts)])
     return Batch(
         inputs_t.view(-1, width),

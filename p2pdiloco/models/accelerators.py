@@ -1,5 +1,7 @@
 """Asks torch which row of `devices` a device has, and sets torch up for it."""
 
+from contextlib import suppress
+
 import torch
 
 from p2pdiloco.models import devices
@@ -37,27 +39,44 @@ def has_native_bf16(device: torch.device) -> bool:
 
 
 def float_type(precision: str) -> torch.dtype:
-    """Returns the type of the tensors that are not quantized, for a `fit.Precision`."""
+    """Returns torch's type for a `devices.FloatType`."""
     return _HALF_TYPES.get(precision, torch.float32)
 
 
 def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     """Makes it this process's device, or libraries would ask the first card and take memory there.
-    Products in float32 may round their inputs to TF32, unless they must be exact."""
+    Products in float32 may round their inputs to TF32, unless they must be exact.
+
+    A card gets no more than the memory that is free now. Under Windows and WSL its driver would
+    lend the host's instead of failing, and steps would be several times slower.
+    """
     device = torch.device(device)
     module = torch.get_device_module(device)
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device)
+    if device.type in ("cuda", "xpu"):
+        with suppress(AttributeError, RuntimeError):  # Intel's: an older torch, or under WSL
+            free, total = module.mem_get_info(device)
+            module.set_per_process_memory_fraction(
+                min(1.0, (free + module.memory_reserved()) / total)
+            )
     if traits_of(device).has_tf32:
         torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = not is_exact
 
 
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
     """Makes Apple's GPU run out of memory beyond `num_bytes`. Its own limit lies above the RAM, so
-    the Mac would swap before a step is repeated in smaller parts. A card has a limit by nature."""
+    the Mac would swap before a step is repeated in smaller parts. `activate` limits a card."""
     if torch.device(device).type == "mps":
         fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
         torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))
+
+
+def forget_shapes(device: torch.device) -> None:
+    """Frees the graphs of a device that `caches_shapes`, if this torch can."""
+    module = torch.get_device_module(device)
+    for name in ("clear_graph_cache", "empty_cache"):
+        getattr(module, name, lambda: None)()
 
 
 def is_out_of_memory(error: Exception) -> bool:

@@ -6,7 +6,7 @@ Only safetensors weights are read, and no code from a checkpoint is run.
 
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +26,10 @@ from transformers.utils import GENERATION_CONFIG_NAME, cached_file
 
 from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
-from p2pdiloco.models.accelerators import float_type
+from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.loader import load_model
+from p2pdiloco.models.frozen_ends import compute_in_float32
+from p2pdiloco.models.loader import load_model, unmapped_files
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
 
@@ -126,9 +127,9 @@ def load_weights(
     """Loads a model of `kind`, an auto class of transformers. Only the top-level modules named in
     `new_modules`, and what `trim` takes out, may be missing from the checkpoint or have another
     shape there."""
-    dtype = float_type(precision)
-    is_packed, packs = four_bit.is_4bit(config), precision == "4bit"
-    with loading(source):
+    is_packed, packs, traits = four_bit.is_4bit(config), precision == "4bit", traits_of(device)
+    dtype = float_type(traits.half if packs else precision)
+    with loading(source), unmapped_files() if packs or device != "cpu" else nullcontext():
         model, found = load_model(
             kind,
             located(source),
@@ -143,6 +144,8 @@ def load_weights(
     four_bit.prepare_for_training(model, device)
     if is_packed and not packs:
         four_bit.unpack(model, dtype)
+    if packs and traits.precision == "float32":
+        compute_in_float32(model)
     trim(model)
     require_whole(model, source, found, warn, new_modules)
     return model.train()

@@ -17,6 +17,8 @@ class ConfigSizes:
     head_size: int
     num_patches: int
     """The positions of an image in a vision transformer."""
+    has_own_head: bool = False
+    """Whether the head is not tied to the embedding."""
 
 
 def config_sizes(spec: RunSpec) -> ConfigSizes:
@@ -37,4 +39,5 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         num_key_value_heads=size("num_key_value_heads") or num_heads,
         head_size=size("head_dim") or width // max(1, num_heads),
         num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
+        has_own_head=(table | sizes).get("tie_word_embeddings") is False,
     )

@@ -27,12 +27,14 @@ class DeviceTraits:
     fuses_attention: tuple[FloatType, ...] = ()
     """The types in which training keeps no matrix of attention weights."""
     fuses_grouped_attention: tuple[FloatType, ...] = ()
-    """The same where heads share their keys and values."""
+    """The same where heads share their keys and values. In other types we repeat those."""
     pins_memory: bool = False
     """Whether it copies faster to and from page-locked memory."""
     shares_host_memory: bool = False
     compiles: bool = False
     """Whether `torch.compile` can make kernels for training on it."""
+    caches_shapes: bool = False
+    """Whether it keeps a compiled graph for every shape that an operation has had."""
 
     @property
     def half(self) -> FloatType:
@@ -77,7 +79,7 @@ XPU = DeviceTraits("xpu", "bf16", fuses_adamw=True, pins_memory=True, compiles=T
 """Intel's GPUs with matrix units, such as Arc. Some of them lack float64."""
 OLDER_XPU = replace(XPU, precision="float32")
 
-MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True)
+MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True, caches_shapes=True)
 """Apple silicon, where bf16 saves memory but hardly time."""
 
 TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)

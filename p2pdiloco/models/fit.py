@@ -18,7 +18,7 @@ from p2pdiloco.spec.files import listed
 
 Precision = Literal["float32", "bf16", "fp16", "4bit"]
 """`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers in
-NF4. What is trained is always held in float32."""
+NF4, and its embedding and head in 16 bits. What is trained is always held in float32."""
 
 TRAINED_BYTES_PER_PARAMETER = 16
 """Weights, gradients and Adam's two moments in float32."""
@@ -73,6 +73,8 @@ class Preferences(BaseModel):
     micro_batch_size: int | None = None
     gradient_checkpointing: bool | None = None
     compiles: bool = False
+    may_quantize: bool = True
+    """False where the node cannot use 4 bits: without bitsandbytes, with shards or with vLLM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,68 +105,98 @@ class Device:
 
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
-    """Returns the fastest fit that has room, else the smallest; one size smaller for each OOM. Only
-    the machine's owner chooses 4 bits, unless the base comes so."""
+    """Returns the fastest fit that has room, else the smallest; one size smaller for each OOM."""
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
-    least = smallest_fit(spec, wanted, device.traits).precision
+    lower = _fallbacks(spec, wanted, device.traits)
     for _ in range(num_failures):
         fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, spec.inner.batch_size))
-        fit = fit.smaller() or replace(fit, precision=least)
+        fit = fit.smaller() or replace(fit, precision=lower[-1 if fit.precision in lower else 0])
     return fit
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    smallest = smallest_fit(spec, wanted, device.traits)
     size = min(wanted.micro_batch_size or _useful_size(spec, device), _size_max(spec, device))
-    for precision in (wanted.precision or device.fastest, smallest.precision):
+    for precision in (wanted.precision or device.fastest, *_fallbacks(spec, wanted, device.traits)):
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
             if learner_bytes(spec, allowed, device.traits) <= USABLE_SHARE * device.free_bytes:
                 return allowed
             fit = fit.smaller()
-    return smallest
+    return smallest_fit(spec, wanted, device.traits)
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
     """Returns the fit with the least memory among those that the owner allows."""
     wanted = _for_rl(spec, wanted)
-    least: Precision = "4bit" if spec.footprint and spec.footprint.base_is_4bit else traits.half
-    precision = wanted.precision or (least if spec.adapter else "float32")
+    precision = _fallbacks(spec, wanted, traits)[-1]
     return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
+
+
+def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
+    """Returns the one or two precisions that a node takes in turn if its fastest has no room.
+
+    It quantizes a language model if that frees a good part of the memory. In an rl run others
+    would then refuse its rollouts.
+    """
+    if wanted.precision or not spec.adapter:
+        return [wanted.precision or "float32"]
+    if spec.footprint and spec.footprint.base_is_4bit:
+        return ["4bit"]
+    if wanted.may_quantize and spec.footprint and spec.traits.has_sequences and not spec.rl:
+        half, packed = (learner_bytes(spec, Fit(p, 1, True), traits) for p in (traits.half, "4bit"))
+        if packed < USABLE_SHARE * half:
+            return [traits.half, "4bit"]
+    return [traits.half]
 
 
 def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """The memory that a learner takes on its device. Activations count only where the run has a
     manifest, which says how large they are."""
-    state = state_bytes(spec, fit.precision)
+    state = state_bytes(spec, fit.precision, traits)
     if spec.genesis is None or spec.footprint is None:
         return state
-    if fit.precision in HALVES:
+    if is_half := product_type(fit.precision, traits) in HALVES:
         state += 2 * spec.genesis.num_parameters  # autocast's copies
     sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
-    layers = _activation_bytes(spec, fit) + _attention_bytes(spec, fit, traits)
+    layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
     head = _head_bytes(spec, num_tokens)
-    if not fit.gradient_checkpointing:
-        return state + layers + head
-    inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
-    return state + max(layers, inputs + head)  # the logits are gone when a layer is repeated
+    passes = layers + head
+    if fit.gradient_checkpointing:
+        inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
+        passes = max(layers, inputs + head)  # the logits are gone when a layer is repeated
+    # An embedding leaves the device only after the base is loaded, and the passes take its place.
+    return state + max(0, passes - host_embedding_bytes(spec, fit.precision, traits))
 
 
-def state_bytes(spec: RunSpec, precision: Precision) -> int:
+def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
     """The part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
     assert spec.genesis, "a draft has no size yet"
-    return spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER + frozen_bytes(spec, precision)
+    trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
+    return trained + frozen_bytes(spec, precision, traits)
 
 
-def frozen_bytes(spec: RunSpec, precision: Precision) -> int:
+def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
     """The memory of the base under an adapter."""
     if (footprint := spec.footprint) is None:
         return 0
     quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    others = (footprint.num_frozen_parameters - quantized) * (2 if precision in HALVES else 4)
-    return others + int(quantized * NF4_BYTES_PER_PARAMETER)
+    others, sizes = footprint.num_frozen_parameters - quantized, config_sizes(spec)
+    ends = (2 if sizes.has_own_head else 1) * sizes.vocabulary_size * sizes.width
+    halves = min(others, ends) if precision == "4bit" else 0
+    if product_type(precision, traits) in HALVES:
+        halves = others
+    return 4 * others - 2 * halves + int(quantized * NF4_BYTES_PER_PARAMETER)
+
+
+def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+    """The part of `frozen_bytes` that a learner keeps on the host instead of on its card."""
+    sizes = config_sizes(spec)
+    if precision != "4bit" or traits.shares_host_memory or spec.rl or not sizes.has_own_head:
+        return 0
+    is_adapted = spec.genesis and any("lora_embedding" in n for n in spec.genesis.tensor_names)
+    return 0 if is_adapted else 2 * sizes.vocabulary_size * sizes.width
 
 
 def stored_precision(spec: RunSpec) -> Precision:
@@ -235,7 +267,7 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
     return max(1, num_tokens // spec.footprint.example_tokens_max)
 
 
-def _activation_bytes(spec: RunSpec, fit: Fit) -> int:
+def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
     """The layers' part of the footprint. That is in float32 and has all logits, as older nodes need
     it."""
     footprint = spec.footprint
@@ -244,7 +276,7 @@ def _activation_bytes(spec: RunSpec, fit: Fit) -> int:
     if fit.gradient_checkpointing:
         per_token = footprint.checkpointed_bytes_per_token
     per_token = max(0, per_token - 4 * LOGIT_COPIES * _logits_per_token(spec))
-    if fit.precision in HALVES:
+    if is_half:
         per_token = int(per_token * (HALF_BASE_SHARE if spec.adapter else AUTOCAST_SHARE))
     return fit.micro_batch_size * footprint.example_tokens_max * per_token
 
@@ -271,8 +303,7 @@ def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches
     num_pairs = fit.micro_batch_size * length**2
     num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
-    is_grouped = sizes.num_key_value_heads < sizes.num_heads
-    if product not in (traits.fuses_grouped_attention if is_grouped else traits.fuses_attention):
+    if product not in traits.fuses_attention:
         return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
     packs = spec.manifest and spec.manifest.task == "chat"
     return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0

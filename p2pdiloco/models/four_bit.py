@@ -43,6 +43,8 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
         layer.compute_type_is_set = True
         # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
         layer.support_avx512bf16_for_cpu = False
+        if not traits_of(device).compiles:  # where its own compiling fails, it tries at each call
+            torch._dynamo.config.suppress_errors = True
 
 
 def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:

@@ -1,9 +1,12 @@
 """The one place where transformers or peft makes a model, so that it runs installed code only."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from transformers import PretrainedConfig
+from transformers import PretrainedConfig, modeling_utils
+from transformers.integrations import sdpa_attention
 
 BUILT_IN_CODE = {
     "trust_remote_code": False,
@@ -23,3 +26,21 @@ def load_model(kind: Any, source: PretrainedConfig | Path | str | None, **option
     if isinstance(source, PretrainedConfig):
         return kind.from_config(source, **BUILT_IN_CODE, **options)
     return kind.from_pretrained(source, use_kernels=False, **BUILT_IN_CODE, **options)
+
+
+@contextmanager
+def unmapped_files() -> Iterator[None]:
+    """Makes transformers read each tensor for itself. Weights that are quantized or moved would
+    otherwise stay mapped, and count as the process's memory, until the last one is loaded."""
+    usual = modeling_utils.safe_open
+    modeling_utils.safe_open = lambda path, **how: usual(path, **how | {"backend": "pread"})
+    try:
+        yield
+    finally:
+        modeling_utils.safe_open = usual
+
+
+def repeat_grouped_heads() -> None:
+    """Makes this process's models give each head its own keys and values. Some devices fuse only
+    such attention, and transformers asks for the grouped kind on all."""
+    sdpa_attention.use_gqa_in_sdpa = lambda *_: False

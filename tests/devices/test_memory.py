@@ -13,6 +13,7 @@ from benchmarks.harness.stand_in_device import DEVICE, Ledger
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import inner_loop
 from p2pdiloco.learn.muon import Muon
+from p2pdiloco.models.probes import PROBE_TOKENS
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco_daemon.doctor.comparisons import rewarded_episodes, weights_of
@@ -155,3 +156,43 @@ def test_an_engine_without_any_room_says_what_to_do(ledger: Ledger) -> None:
             with pytest.raises(torch.OutOfMemoryError):
                 engine.step()
             engine.shrink()
+
+
+@pytest.mark.parametrize("part", ["text", "chat"])
+def test_a_first_step_whose_moments_find_no_room_is_repeated(
+    part: str, sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another program takes the memory after the passes, and gives it back."""
+    roomy, cramped = sample(part).trainer(DEVICE), sample(part).trainer(DEVICE)
+    limits, clip = [20_000, ledger.memory_bytes], cramped._clip
+
+    def clip_and_lose_memory() -> bool:
+        is_finite = clip()
+        ledger.memory_bytes = ledger.used_bytes + limits.pop(0)
+        return is_finite
+
+    def shrink(num_examples: int, shrink: Callable[[int], None] = cramped._shrink) -> None:
+        ledger.memory_bytes = limits[0]
+        shrink(num_examples)
+
+    monkeypatch.setattr(cramped, "_clip", clip_and_lose_memory)
+    monkeypatch.setattr(cramped, "_shrink", shrink)
+    assert cramped.step().tokens == roomy.step().tokens and not limits
+    for ours, theirs in zip(weights_of(cramped), weights_of(roomy), strict=True):
+        assert np.linalg.norm(ours - theirs) < 0.01 * np.linalg.norm(theirs)
+
+
+def test_a_mac_sees_few_widths_and_forgets_their_graphs(
+    sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inner_loop, "FORGET_SHAPES_STEPS", 2)
+    cleared, widths = [], set()
+    module = torch.get_device_module(DEVICE)
+    monkeypatch.setattr(module, "clear_graph_cache", lambda: cleared.append(1), raising=False)
+    trainer, on_cpu = sample("chat").trainer(DEVICE), sample("chat").trainer("cpu")
+    assert trainer.step().loss == pytest.approx(on_cpu.step().loss, abs=1e-4)
+    embedding = trainer.model.get_input_embeddings()
+    embedding.register_forward_pre_hook(lambda _, inputs: widths.add(inputs[0].shape[1]))
+    for _ in range(3):
+        trainer.step()
+    assert {width % 64 for width in widths if width > PROBE_TOKENS} == {0} and len(cleared) == 2

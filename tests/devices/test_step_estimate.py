@@ -101,7 +101,6 @@ def test_the_estimate_is_near_the_peak(
     model, before = built(adapter, fit.precision), ledger.used_bytes
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     with imitating(row):
-        ledger.fuses_attention = fit.precision in row.fuses_grouped_attention
         loop = InnerLoop(model, Chats(), InnerSpec(optimizer="adamw"), fragments, DEVICE, fit=fit)
         ledger.peak_bytes = 0
         assert loop.step().tokens and loop.step().tokens

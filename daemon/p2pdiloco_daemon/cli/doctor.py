@@ -4,6 +4,7 @@ import argparse
 import json
 from contextlib import suppress
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import get_args
 
@@ -164,6 +165,7 @@ def _preferences(kept: dict[str, str]) -> Preferences:
         precision=next((p for p in get_args(Precision) if p == kept.get("precision")), None),
         micro_batch_size=int(micro_batch) if micro_batch.isdecimal() else None,
         gradient_checkpointing={"on": True, "off": False}.get(checkpointing),
+        may_quantize=find_spec("bitsandbytes") is not None and "shard" not in kept,
     )
 
 

@@ -212,7 +212,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
         choices=("auto", "float32", "bf16", "fp16", "4bit"),
         default="auto",
         help="of training, of rollouts and of a frozen base; 4bit needs a run with an adapter, and "
-        "bitsandbytes",
+        "is chosen where 16 bits do not fit",
     )
     group.add_argument(
         "--micro-batch",

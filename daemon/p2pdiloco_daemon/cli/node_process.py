@@ -34,7 +34,7 @@ from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
 from p2pdiloco_daemon.cli.limit_flags import given_limits
 from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.cli.ports import STATUS_PORT, announced_addresses, require_free
-from p2pdiloco_daemon.limits.backends import require_backend
+from p2pdiloco_daemon.limits.backends import TORCH, require_backend
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended
 from p2pdiloco_daemon.limits.options import NodeOptions
@@ -284,7 +284,8 @@ def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def _preferences(arguments: argparse.Namespace) -> Preferences:
-    if arguments.precision == "4bit" and find_spec("bitsandbytes") is None:
+    has_package = find_spec("bitsandbytes") is not None
+    if arguments.precision == "4bit" and not has_package:
         raise UserError(
             "--precision 4bit needs bitsandbytes, which is not installed: "
             f"{install_command('bitsandbytes')}"
@@ -294,6 +295,7 @@ def _preferences(arguments: argparse.Namespace) -> Preferences:
         micro_batch_size=arguments.micro_batch,
         gradient_checkpointing={"on": True, "off": False}.get(arguments.gradient_checkpointing),
         compiles=arguments.compile,
+        may_quantize=has_package and not arguments.shard and arguments.rollout_backend == TORCH,
     )
 
 

@@ -10,6 +10,7 @@ from p2pdiloco_daemon.limits.estimates import (
     LEARNER_FIXED_BYTES,
     MemoryEstimate,
 )
+from p2pdiloco_daemon.system import wsl
 
 LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
 """The memory of a node with the smallest model."""
@@ -42,12 +43,17 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
     on_host, on_gpu = (needs.host_bytes, needs.gpu_bytes) if needs else (LEAST_BYTES, 0)
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
+    text += ", with the base in 4 bits" if needs and needs.quantizes else ""
     if memory.free_device_bytes is not None and on_gpu > memory.free_device_bytes:
         advice = "close other programs that use the GPU, or join with --device cpu"
+        if needs and needs.quantizes:  # a CPU would take many minutes for each step
+            advice = "close other programs that use the GPU, or join from a larger machine"
         return Finding("memory", Level.PROBLEM, text, advice)
     if on_host > memory.free_bytes:
         is_in_reach = memory.is_container or on_host <= memory.total_bytes
         advice = more if is_in_reach else "join from a larger machine"
+        if wsl.is_wsl() and not memory.is_container:
+            advice = f"{wsl.MORE_MEMORY}; or {advice}"
         return Finding("memory", Level.PROBLEM, text, advice)
     if memory.cap_bytes is not None and on_host > memory.cap_bytes:
         text += f", but its limit is {decimal(memory.cap_bytes)}"

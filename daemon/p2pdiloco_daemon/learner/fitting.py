@@ -19,6 +19,7 @@ from p2pdiloco.models.fit import (
     learner_bytes,
     plan_fit,
     smallest_fit,
+    stored_precision,
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
@@ -51,9 +52,12 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
     if start.num_oom_kills:
         return fit, "an earlier learner ran out of memory"
-    if is_limited:
-        return fit, f"the memory limit leaves {device.free_bytes / 1e9:.1f} GB for it"
-    return fit, f"{device.free_bytes / 1e9:.1f} GB were free on {where}"
+    free = f"{device.free_bytes / 1e9:.1f} GB"
+    why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
+    if fit.precision == "4bit" and not wanted.precision and stored_precision(spec) != "4bit":
+        half = learner_bytes(spec, Fit(device.traits.half, 1, True), device.traits) / USABLE_SHARE
+        why += f", so the base is quantized; 16 bits would need {half / 1e9:.1f} GB"
+    return fit, why
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:

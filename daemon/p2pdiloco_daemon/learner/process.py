@@ -139,6 +139,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 
 
 def _open(start: Start) -> tuple[RunSpec, Task]:
+    keep_kernels_in(Path(start.directory))  # bitsandbytes compiles too
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
@@ -152,7 +153,6 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_f
     torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
     compiled = None
     if Preferences.model_validate_json(start.preferences).compiles:
-        keep_kernels_in(Path(start.directory))
         compiled = CompiledLayers(trainer.model, start.device)
     return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
 
@@ -209,8 +209,8 @@ def _describe_devices(start: Start) -> str:
 if __name__ == "__main__":
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
-    except P2PDilocoError as error:
-        sys.exit(str(error))
-    except MemoryError as error:
+    except (P2PDilocoError, MemoryError) as error:
+        if not is_out_of_memory(error):  # which makes the next learner smaller, at last in 4 bits
+            sys.exit(str(error))
         os.write(2, f"{error}\n".encode(errors="replace"))
         os._exit(OUT_OF_MEMORY_CODE)  # the daemon would not wait for torch to unload

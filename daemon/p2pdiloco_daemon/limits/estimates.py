@@ -16,6 +16,7 @@ from p2pdiloco.models.fit import (
     Fit,
     Preferences,
     frozen_bytes,
+    host_embedding_bytes,
     learner_bytes,
     smallest_fit,
     state_bytes,
@@ -86,6 +87,8 @@ class MemoryEstimate:
     num_ranks_on_host: int
     worker_bytes: int = 0
     """On the first device, for a rollout worker there."""
+    quantizes: bool = False
+    """Whether these figures need the base in 4 bits."""
 
     @property
     def host_bytes(self) -> int:
@@ -155,6 +158,7 @@ def estimate_memory(
     fit = smallest_fit(spec, preferences, traits)
     rank, beside = learner_bytes(spec, fit, traits), 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
+    other += len(devices) * host_embedding_bytes(spec, fit.precision, traits)
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
@@ -164,7 +168,8 @@ def estimate_memory(
             beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)
         else:
             other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
-    return MemoryEstimate(rank, other, len(devices) if traits.shares_host_memory else 0, beside)
+    num_on_host = len(devices) if traits.shares_host_memory else 0
+    return MemoryEstimate(rank, other, num_on_host, beside, fit.precision == "4bit")
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:

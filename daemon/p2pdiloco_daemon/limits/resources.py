@@ -7,12 +7,13 @@ import asyncio
 import logging
 import sys
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from types import NoneType
 
 from rich.filesize import decimal
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.models.devices import best_traits
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
@@ -79,13 +80,13 @@ def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
     needs, advice = memory_to_admit(spec, options), _advice(spec, options)
-    whole = memory_to_join(spec, options)
+    whole, how = memory_to_join(spec, options), " with the base in 4 bits" * needs.quantizes
     for gpu in (each for each in _devices(options) if not best_traits(each).shares_host_memory):
         free = await free_gpu_bytes(gpu)
-        logger.info("%s", _require(f"memory on {gpu}", needs.gpu_bytes, free, advice))
+        logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, free, advice))
         _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, free)
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
-    logger.info("%s", _require_host_memory(needs.host_bytes, free, advice))
+    logger.info("%s", _require_host_memory(needs.host_bytes, free, advice, how))
     _warn_of_worker("memory", whole.host_bytes, free)
     if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
         logger.info("%s", figures)
@@ -143,9 +144,9 @@ def _require(what: str, needed: int, free: int, advice: str = "") -> str:
     return figures
 
 
-def _require_host_memory(needed: int, free: int, advice: str = "") -> str:
+def _require_host_memory(needed: int, free: int, advice: str = "", how: str = "") -> str:
     ways = (wsl.MORE_MEMORY if wsl.is_wsl() else "", advice)
-    return _require("memory", needed, free, "; or ".join(filter(None, ways)))
+    return _require(f"memory{how}", needed, free, "; or ".join(filter(None, ways)))
 
 
 def _warn_of_worker(what: str, needed: int, free: int) -> None:
@@ -176,11 +177,12 @@ def _advice(spec: RunSpec, options: NodeOptions) -> str:
     if not options.attaches:
         if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
             ways.insert(0, "add --shard")
-        least = learner_bytes(spec, smallest_fit(spec, Preferences()))
+        unfixed = Preferences(may_quantize=wanted.may_quantize)
+        least = learner_bytes(spec, smallest_fit(spec, unfixed))
         if least < learner_bytes(spec, smallest_fit(spec, wanted)):
             ways.append("let the node choose precision, micro-batch and gradient checkpointing")
-        if spec.adapter and not spec.rl and wanted.precision != "4bit":
-            ways.append("try --precision 4bit")
+        if spec.adapter and not spec.rl and find_spec("bitsandbytes") is None:
+            ways.append(f"let it quantize the base ({install_command('bitsandbytes')})")
     return f"{', '.join(ways)}, or join from a larger machine"
 
 

@@ -97,7 +97,7 @@ def worker_bytes(
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
     is_mapped = is_cpu and backend == TORCH and precision == stored_precision(spec) == "bf16"
     if not is_mapped:
-        weights += frozen_bytes(spec, precision)
+        weights += frozen_bytes(spec, precision, traits)
     if spec.rolls_out_exactly:  # The tie-breaker has the head in float64, and needs our own model.
         weights += 8 * sizes.vocabulary_size * sizes.width + (0 if backend == TORCH else weights)
     logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)

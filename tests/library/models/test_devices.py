@@ -105,10 +105,15 @@ def test_the_named_card_becomes_current_and_rounds_only_where_it_may(
 ) -> None:
     plug_in(monkeypatch, "RTX 3090")
     current: list[torch.device] = []
+    fractions: list[float] = []
     monkeypatch.setattr(torch.cuda, "set_device", current.append)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (5 << 30, 8 << 30))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 1 << 30)
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", fractions.append)
     backends = torch.backends.cuda.matmul, torch.backends.cudnn
     before = [each.allow_tf32 for each in backends]
     activate("cuda:1", is_exact=is_exact)
     rounds = [each.allow_tf32 for each in backends]
     backends[0].allow_tf32, backends[1].allow_tf32 = before
     assert (current, rounds) == ([torch.device("cuda:1")], [not is_exact] * 2)
+    assert fractions == [6 / 8], "under WSL a card would borrow the host's memory"

@@ -16,7 +16,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.mixed_precision import FIRST_LOSS_SCALE, GROWTH_STEPS, MixedPrecision
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.devices import AMPERE, MPS, RDNA3, VOLTA, DeviceTraits
 from p2pdiloco.models.fit import (
     LOGIT_CHUNK_VALUES,
     Device,
@@ -70,11 +70,13 @@ EXAMPLES = [
         (8, Fit("float32", 2)),
         (5, Fit("float32", 1, True)),
         (4, Fit("bf16", 2)),
-        (1, Fit("bf16", 1, True)),
+        (2.5, Fit("bf16", 1, True)),
+        (2, Fit("4bit", 1)),
+        (0.1, Fit("4bit", 1, True)),
     ],
 )
-def test_the_fastest_way_that_fits_is_chosen(free_gb: int, expected: Fit) -> None:
-    assert plan_fit(RUN, Device(free_gb * GB), Preferences()) == expected
+def test_the_fastest_way_that_fits_is_chosen(free_gb: float, expected: Fit) -> None:
+    assert plan_fit(RUN, Device(int(free_gb * GB)), Preferences()) == expected
 
 
 def test_what_the_machine_s_owner_has_fixed_is_kept() -> None:
@@ -83,8 +85,9 @@ def test_what_the_machine_s_owner_has_fixed_is_kept() -> None:
 
 
 def test_each_learner_that_was_killed_makes_the_next_one_smaller() -> None:
-    fits = [plan_fit(RUN, Device(10 * GB), Preferences(), kills) for kills in (1, 3, 9)]
-    assert fits == [Fit("float32", 2), Fit("float32", 1, True), Fit("bf16", 1, True)]
+    fits = [plan_fit(RUN, Device(10 * GB), Preferences(), kills) for kills in (1, 3, 4, 5, 9)]
+    smallest = [Fit(precision, 1, True) for precision in ("float32", "bf16", "4bit", "4bit")]
+    assert fits == [Fit("float32", 2), *smallest]
 
 
 @pytest.mark.parametrize(
@@ -200,7 +203,7 @@ def test_a_micro_batch_beyond_the_spec_s_batch_raises_no_estimate(wanted: int, s
 
 
 def test_a_card_that_emulates_bf16_holds_the_base_in_fp16() -> None:
-    assert plan_fit(RUN, Device(GB, traits=VOLTA), Preferences()) == Fit("fp16", 1, True)
+    assert plan_fit(RUN, Device(int(2.5 * GB), traits=VOLTA), Preferences()) == Fit("fp16", 1, True)
 
 
 def test_a_model_that_always_overflows_fp16_is_told() -> None:
@@ -221,8 +224,8 @@ def with_config(**sizes: int) -> RunSpec:
     [
         (AMPERE, "bf16", True),
         (AMPERE, "4bit", True),
-        (AMPERE, "float32", False),
-        (VOLTA, "fp16", False),
+        (VOLTA, "fp16", True),
+        (RDNA3, "bf16", False),
         (MPS, "bf16", False),
     ],
 )
