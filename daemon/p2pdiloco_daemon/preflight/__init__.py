@@ -5,6 +5,7 @@ decoding       Tries whether the nodes of an rl run could generate with its mode
 genesis_files  Writes and describes the files of a genesis, without model code.
 inputs         A draft's model, tokenizer and examples on the owner's machine.
 launch         Runs `trial` in a child process, whose exit frees the model's memory.
+machines       Tells which common machines can join a run.
 merge_costs    Estimates what a run's merges cost on typical uplinks.
 module_run     Builds the run of a script's model from the owner's weights file.
 own_task       Packs an rl task of the owner's own, and tries its code on made-up answers.

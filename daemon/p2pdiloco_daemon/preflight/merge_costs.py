@@ -18,6 +18,8 @@ UPLINKS_MBIT = (5, 20, 100)
 
 MEMBERS = 4
 """Merge times assume this many members: one upload to the synchronizer, and three from it."""
+RELAY_MBIT = 20
+"""The uplink of a relay in a home. Its members get a part each, and a first peer keeps one."""
 ROUND_TRIPS_S = 0.2
 """The assumed duration of an adaptive round without its uploads."""
 
@@ -47,6 +49,10 @@ def merge_costs(
     if adapts(spec):
         return [_adaptive_cost(spec, step_s, mbit, run_s) for mbit in uplinks_mbit]
     return [_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
+
+
+def relayed_cost(spec: RunSpec, step_s: float, run_s: float) -> MergeCost:
+    return merge_costs(spec, step_s, run_s, [RELAY_MBIT // (MEMBERS + 1)])[0]
 
 
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:

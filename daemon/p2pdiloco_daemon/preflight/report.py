@@ -12,7 +12,8 @@ from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
-from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, MergeCost, adapts
+from p2pdiloco_daemon.preflight.machines import Admission
+from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, LINEAGE_SHARE, seconds_to_earn
@@ -151,8 +152,11 @@ class Report(BaseModel):
     step: StepFacts | None
     """None if there was no room for the model. The merges are then those of gaming cards."""
     node: NodeNeeds
+    machines: list[Admission] = []
     inner_steps: int
     merges: list[MergeCost]
+    relayed_merge: MergeCost | None = None
+    """The same where all traffic passes a relay with an uplink of `RELAY_MBIT`."""
     method: Method
     end: EndFacts
     outlook: list[Prospect] = []
@@ -169,6 +173,7 @@ class Report(BaseModel):
             "method": _method_lines(self.method),
             "step": [self.step.line() if self.step else "not tried"],
             "a node": _node_lines(self.node),
+            "members": [each.line() for each in self.machines],
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "outlook": _outlook_lines(self.outlook),
@@ -189,7 +194,12 @@ class Report(BaseModel):
         members = f"{MEMBERS} {'members like this one' if self.step else 'gaming cards'}"
         if self.method.adaptive:
             head = f"at least {self.inner_steps} steps apart; with {members}:"
-            return [head, *map(_adaptive_line, self.merges)]
+            lines = [
+                f"{each.uplink_mbit:3} Mbit/s: {_adaptive_words(each)}" for each in self.merges
+            ]
+            if relayed := self.relayed_merge:
+                lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {_adaptive_words(relayed)}")
+            return [head, *lines]
         bound = "about" if self.method.density else "up to"
         size = f"{bound} {decimal(self.merges[0].payload_bytes)}"
         return [
@@ -286,9 +296,9 @@ def _method_lines(method: Method) -> list[str]:
     return lines
 
 
-def _adaptive_line(cost: MergeCost) -> str:
+def _adaptive_words(cost: MergeCost) -> str:
     return (
-        f"{cost.uplink_mbit:3} Mbit/s: each contributes about {decimal(cost.payload_bytes)} "
+        f"each contributes about {decimal(cost.payload_bytes)} "
         f"every {cost.inner_steps_min:,} steps"
         + (f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else "")
     )
@@ -406,8 +416,9 @@ def _code_lines(code: CodeFacts) -> list[str]:
 
 
 def _node_lines(node: NodeNeeds) -> list[str]:
+    memory, least = decimal(node.memory_bytes), decimal(node.memory_bytes_min)
     return [
-        f"memory: about {decimal(node.memory_bytes)}, at least {decimal(node.memory_bytes_min)}",
+        f"memory: about {memory}, at least {least}, without a GPU",
         f"disk: about {decimal(node.disk_bytes)}",
         *node.writes.lines(),
         f"download before the first step: {decimal(node.download_bytes)}",

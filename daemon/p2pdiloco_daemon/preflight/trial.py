@@ -54,7 +54,8 @@ from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
-from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.preflight.machines import who_can_join
+from p2pdiloco_daemon.preflight.merge_costs import merge_costs, relayed_cost
 from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
@@ -107,6 +108,8 @@ def try_draft(request: TrialRequest) -> report.Checked:
         for each in step_times.items()
         if is_forecast
     ]
+    needs = _needs(spec, step.precision if step else "float32")
+    run_s = prospects.run_s_of(spec, step_s, step_tokens)
     found = report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -116,9 +119,11 @@ def try_draft(request: TrialRequest) -> report.Checked:
         images=built.images,
         code=code,
         step=step,
-        node=_needs(spec, step.precision if step else "float32"),
+        node=needs,
+        machines=who_can_join(spec, needs.download_bytes),
         inner_steps=spec.sync.inner_steps,
-        merges=merge_costs(spec, step_s, prospects.run_s_of(spec, step_s, step_tokens)),
+        merges=merge_costs(spec, step_s, run_s),
+        relayed_merge=relayed_cost(spec, step_s, run_s),
         method=report.method_of(spec),
         end=report.end_of(spec),
         outlook=outlook,
@@ -329,8 +334,8 @@ def _model_facts(
 
 
 def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
-    """The usual memory is that of a node which computes in the precision of the trial. No
-    member falls back to 4 bits, as the trial may."""
+    """The usual memory is that of a node which computes in the precision of the trial, or in
+    16 bits if that has fallen back to 4."""
     fastest = "bf16" if precision == "4bit" else precision
     roomy = plan_fit(spec, Device(sys.maxsize, fastest, cpu_threads=1), Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))

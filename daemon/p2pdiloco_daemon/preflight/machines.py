@@ -1,0 +1,69 @@
+"""Tells which common machines can join a run, by the estimates and the plan that `join` uses."""
+
+from pydantic import BaseModel
+from rich.filesize import decimal
+
+from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS
+from p2pdiloco.models.devices import best_traits
+from p2pdiloco.models.fit import Device, Precision, Preferences, plan_fit
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.estimates import estimate_memory
+from p2pdiloco_daemon.limits.worker_needs import plan_learner
+
+CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
+CARD_TAKEN_BYTES = 1_000_000_000
+"""What the desktop and a learner's CUDA context are assumed to take of a card."""
+MAC_FREE_SHARE = 2 / 3
+"""Metal recommends this share of the memory, and macOS and a browser take about the rest."""
+
+
+class Admission(BaseModel):
+    """How a machine would take part."""
+
+    machine: str
+    precision: Precision | None
+    """None if it is refused."""
+    card_bytes: int
+    host_bytes: int
+    """Both are the least that it needs in that precision, or in any."""
+    download_bytes: int
+
+    def line(self) -> str:
+        card = f"{decimal(self.card_bytes)} on the card and " if self.card_bytes else ""
+        needs = f"needs {card}{decimal(self.host_bytes)} of RAM"
+        if self.precision is None:
+            return f"{self.machine}: cannot join; {needs}"
+        return (
+            f"{self.machine}: {self.precision}; {needs}; downloads {decimal(self.download_bytes)}"
+        )
+
+
+def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
+    """The cards are NVIDIA's from the RTX 30 series on."""
+    cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
+    macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
+    return [_admission(spec, *each, download_bytes) for each in (*cards, *macs)]
+
+
+def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
+    assert spec.genesis
+    traits, wanted = best_traits(kind), Preferences()
+    needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
+    if (needs.gpu_bytes or needs.host_bytes) <= free:
+        frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+        is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
+        free -= needs.other_bytes if traits.shares_host_memory else 0
+        device = Device(free, traits.precision if is_large else "float32", traits=traits)
+        fit = (
+            plan_learner(spec, device, wanted, TORCH) if spec.rl else plan_fit(spec, device, wanted)
+        )
+        wanted = Preferences(precision=fit.precision)
+        needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
+    return Admission(
+        machine=machine,
+        precision=wanted.precision,
+        card_bytes=needs.gpu_bytes,
+        host_bytes=needs.host_bytes,
+        download_bytes=download_bytes,
+    )
