@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, REAL_VALUES, STE
 from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end, with_settings
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.evaluate import total_loss
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.steering import decay_at
@@ -55,6 +55,8 @@ class Job:
     workload: Workload
     data: Path
     scratch: Path
+    precisions: Sequence[Precision] = (FIT.precision,) * len(MEMBERS)
+    """Of each member's base."""
 
     def alone(self, steps: int, settings: Mapping[str, Any]) -> tuple[RunSpec, dict[str, Any]]:
         directory = self.scratch / "alone"
@@ -70,8 +72,10 @@ class Job:
 
     def virtual(self, draft: RunSpec) -> tuple[RunSpec, dict[str, Any]]:
         spec = _build(draft, directory := self.scratch / "first").spec
-        tasks = {name: _task(spec, directory) for name in MEMBERS}
-        trainers = {n: task.trainer(task.model(), n, "cpu", FIT) for n, task in tasks.items()}
+        trainers = {}
+        for name, precision in zip(MEMBERS, self.precisions, strict=False):
+            task, fit = _task(spec, directory), replace(FIT, precision=precision)
+            trainers[name] = task.trainer(task.model(precision), name, "cpu", fit)
         nodes = VirtualSwarm(
             self.scratch / "members", spec, genesis_anchors(directory, spec), spec.seed
         )
@@ -96,7 +100,7 @@ class Job:
         """Returns a resolved draft that ends after the answer tokens of all members' steps."""
         facts, workload = self.without_end.data, self.workload
         assert facts
-        examples = len(MEMBERS) * workload.steps * workload.batch_size
+        examples = len(self.precisions) * workload.steps * workload.batch_size
         end = {"tokens": round(examples * facts.num_targets / facts.num_examples)}
         return with_settings(self._tree | {"defaults": defaults, "end": end}, settings)
 

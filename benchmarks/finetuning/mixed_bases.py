@@ -1,0 +1,59 @@
+"""Does a member whose base is in 4 bits make the export worse?
+
+    python -m benchmarks.finetuning.mixed_bases gsm8k-train.jsonl [ARM ...]
+
+Two members teach SmolLM2-135M-Instruct the workload of `benchmarks.finetuning.worth`, with the
+defaults, on the virtual clock. The final adapter is scored on the unquantized base, as an export
+has it. An arm names the precisions of the two.
+"""
+
+import argparse
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+
+from benchmarks.finetuning.worth_runs import Job, Workload
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.spec import DEFAULTS
+from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+OUTPUT = RESULTS / "mixed_bases"
+WORKLOAD = Workload(CHAT_MODEL, problems=750, steps=50, batch_size=1, seed=1)
+ARMS: dict[str, tuple[Precision, ...]] = {
+    "none": ("float32", "float32"),
+    "one": ("float32", "4bit"),
+    "both": ("4bit", "4bit"),
+}
+
+
+def report(found: dict[str, dict[str, float]]) -> str:
+    usual = found.get("none", {}).get("loss")
+    rows = [
+        [arm, run["loss"], f"{run['loss'] / usual - 1:+.1%}" if usual else "", run["merges"]]
+        for arm, run in found.items()
+    ]
+    return table(["members in 4 bits", "held-out loss", "against none", "merges"], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("arms", nargs="*", metavar="ARM", default=list(ARMS), help=", ".join(ARMS))
+    parser.add_argument("--output", type=Path, default=OUTPUT)
+    arguments = parser.parse_args()
+    quiet_libraries()
+    torch.set_num_threads(1)
+    for arm in arguments.arms:
+        with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
+            job = Job(WORKLOAD, arguments.data, Path(scratch), ARMS[arm])
+            spec, figures = job.virtual(job.swarm_draft(DEFAULTS, {}))
+        found = read_json(arguments.output) | {arm: figures}
+        settings = {"spec": spec, "workload": WORKLOAD}
+        write(arguments.output, found, report(found), settings, part=arm)
+
+
+if __name__ == "__main__":
+    main()
