@@ -117,7 +117,8 @@ def test_a_cpu_takes_the_stored_base_where_two_in_float32_do_not_fit() -> None:
 
 def test_estimates_count_the_worker_where_it_runs() -> None:
     def needs(verification: str | None, device: str, worker: str = TORCH) -> tuple[int, int]:
-        found = estimate_memory(run(verification), [device], AUTO, False, worker)
+        wanted = Preferences(may_quantize=False)
+        found = estimate_memory(run(verification), [device], wanted, False, worker)
         return found.host_bytes, found.gpu_bytes
 
     assert needs("exact", "cuda")[1] > 2 * 4 * BASE
