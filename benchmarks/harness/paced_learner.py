@@ -113,6 +113,9 @@ class NoJudge:
     def score(self) -> Score:
         return Score(1.0, 1.0)
 
+    def answers(self) -> None:
+        return None
+
     def predictions(self) -> bytes:
         return np.full((POSITIONS, BUCKETS), 1 / BUCKETS, "<f2").tobytes()
 

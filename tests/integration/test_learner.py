@@ -252,7 +252,7 @@ def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
         before = await own_values(stage)
         ruined = [np.full_like(values, np.nan) for values in stage.values]
         scores = await asyncio.gather(*map(stage.learner.score, (ruined, stage.values)))
-        assert np.isnan(scores[0]) and 1 < scores[1] == while_training < 7
+        assert np.isnan(scores[0].loss) and 1 < scores[1].loss == while_training.loss < 7
         after = await own_values(stage)
         assert (after.values == before.values).all() and after.tokens == before.tokens
 

@@ -20,7 +20,8 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, ScoreRequest, Wanted, examine
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreRequest, Wanted, examine
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE

@@ -69,6 +69,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         wait_until("its children to end", owner.left_nothing)
 
     assert "Traceback" not in owner.words() and "not the final" not in owner.words()
+    assert "--- after ---" in owner.words() and "before training, " in owner.words()
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
     assert ours.read_bytes() == hers.read_bytes()

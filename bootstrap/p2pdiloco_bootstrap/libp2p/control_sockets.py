@@ -39,9 +39,8 @@ def socket_directory(identity_path: Path) -> Path:
     """Returns the directory of the identity's sockets, or the first that can hold them. Raises
     UserError if there is none."""
     own, places = identity_path.parent.resolve(), _places(identity_path)
-    for place in places:
-        if _sockets_in(place, identity_path.stem) and (place == own or _is_private(place)):
-            return place
+    if existing := sockets_of(identity_path):
+        return existing[0].parent
     for place in places:
         if holds_sockets(place if place == own else place.parent):
             return place
@@ -49,6 +48,13 @@ def socket_directory(identity_path: Path) -> Path:
         f"no unix socket can be made in {own} or in {', '.join(SHARED_FOLDERS)}; set TMPDIR to a "
         "writable folder with a short path on the system's own disk"
     )
+
+
+def sockets_of(identity_path: Path) -> list[Path]:
+    """Returns the identity's sockets that exist, in places that no other user could have made."""
+    own = identity_path.parent.resolve()
+    places = (place for place in _places(identity_path) if place == own or _is_private(place))
+    return [path for place in places for path in _sockets_in(place, identity_path.stem)]
 
 
 def holds_sockets(folder: Path) -> bool:

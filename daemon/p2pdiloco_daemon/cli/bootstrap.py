@@ -21,6 +21,7 @@ from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.directories import (
     directory_path,
+    node_directory,
     remember_first_peer,
 )
 from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
@@ -69,7 +70,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
         "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
-        "the merges, and keeps the newest and the best model for `p2pdiloco export`. It says "
+        "the merges, and keeps the newest model for `p2pdiloco export`, and the best one if this "
+        "machine can score it. It says "
         "who can use the invite. Members behind home routers go on without it only if the run "
         "has a relay, or a member that can be dialed.",
     )
@@ -230,7 +232,9 @@ def _show_code(spec: RunSpec, base: Path) -> None:
 def _options(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
 ) -> "FirstPeerOptions":
-    files = served_files(signed.spec, directory)
+    files, own_node = served_files(signed.spec, directory), None
+    with suppress(UserError):  # this user has no home
+        own_node = node_directory(signed.run_id)
     # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
@@ -246,6 +250,7 @@ def _options(
         status_ports=(PAGE_PORT, 0) if arguments.status_port is None else (arguments.status_port,),
         follows=not arguments.no_follow,
         evaluates=not arguments.no_evaluate,
+        node_directory=own_node,
         supervisor_fd=arguments.supervisor_fd,
         outlasts=arguments.outlast and arguments.supervisor_fd is not None,
     )

@@ -17,10 +17,11 @@ messages         The first peer's messages to its owner, at the start and on cha
 observer         The first peer's node without a learner, and the work on its model.
 order_delivery   Delivers the owner's orders directly, where no observer gossips them.
 order_watcher    Reads new orders from owner commands, and writes the members file.
+own_learner      Has the learner of the owner's node score for the first peer, whenever it runs.
 own_node         Runs the owner's own node beside the first peer, as a supervised `join`.
 own_part         The owner's part in a run of `train`: it trains here, and exports at the end.
 owner_files      The invites and orders that owner commands store with the first peer.
-scorer           Lets one scoring child run at a time, the urgent ones first.
+scorer           Lets one score run at a time, the urgent ones first.
 scoring          Scores a model on held-out data and has it answer prompts, in a child process.
 tally            Sums each member's tokens in the lineages that the first peer follows.
 """

@@ -61,7 +61,7 @@ async def _serve(
         else:
             peer.status.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
-            duties = messages.following(options, page_url, observer.why_unscored)
+            duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
         entrance, watcher = Entrance(peer), OrderWatcher(peer, observer)
         work = partial(_on_the_network, peer, observer, entrance)
         await stack.enter_async_context(peer.network.working(work))

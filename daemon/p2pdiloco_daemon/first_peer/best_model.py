@@ -35,6 +35,8 @@ class ScoredModel(BaseModel, frozen=True):
     """In nats per token."""
     accuracy: float | None = None
     """Of a classifier."""
+    precision: str = "float32"
+    """In which it was scored."""
     is_average: bool = False
     """Whether it is the average of recent models, of which `versions` names the newest."""
     epoch: int = 0

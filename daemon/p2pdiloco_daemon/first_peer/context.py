@@ -37,6 +37,8 @@ class FirstPeerOptions:
     """Whether it stays after its supervisor for as long as the run has members."""
     exports: bool = False
     """Whether its command exports the final model and exits, as `train` does."""
+    node_directory: Path | None = None
+    """That of the owner's own node, whose learner scores while it runs."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that it prints."""
 

@@ -17,22 +17,25 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_model import (
     ScoredModel,
     describe_best,
+    read_best,
     remove_best,
     write_best,
 )
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 from p2pdiloco_daemon.first_peer.keeper import KEPT_SHARE, Keeper
-from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump, Sample
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
 
 DUTY_CYCLE = 0.05
-"""The share of the time during which the child runs, its start included."""
+"""The share of the time that scores take, in a child with its start or in a learner."""
 PAUSE_MIN_S = 60.0
 """The first score of a merged model waits this long as well."""
 LOOK_S = 1.0
@@ -56,11 +59,14 @@ class _Scores(BaseModel, frozen=True):
     """It is kept apart from the curves, so that nothing thins it away or undoes it."""
     samples: tuple[Sample, ...] | None = None
     """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
+    precisions: tuple[str, ...] = ()
+    """Those of all scores so far, in the order of their first use."""
 
     def followed_by(self, scored: ScoredModel) -> "_Scores":
         return _Scores(
             newest=scored,
             base=self.base,
+            precisions=self.precisions,
             curve=_extended(self.curve, scored.tokens, scored.loss),
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
@@ -101,6 +107,8 @@ class Evaluator:
 
     def status(self) -> Evaluation:
         newest, best, base = self._scores.newest, self.best, self._scores.base
+        base = None if base and newest and base.precision != newest.precision else base
+        last = newest.precision if newest else None
         start = ((0, base.loss),) if base else ()
         accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
         is_final = self._is_finished and self._is_scored(self._held())
@@ -113,6 +121,7 @@ class Evaluator:
             best_tokens=best.tokens if best else None,
             curve=(*start, *self._scores.curve),
             problem=self.problem,
+            precisions=sorted(self._scores.precisions, key=lambda each: each == last),
             jump=self._jump(),
             comparison=_comparison(base, newest) if is_final and newest else None,
             samples=(self._scores.samples or ()) if is_final else (),
@@ -130,7 +139,7 @@ class Evaluator:
         has_jumped = newest and newest.epoch == epoch and newest.loss > most
         return jump(loss=newest.loss) if newest and has_jumped else None
 
-    async def run(self, score: Score) -> None:
+    async def run(self, score: Score, must_wait: Callable[[], bool] = lambda: False) -> None:
         """Scores the base, new models within the duty cycle, and the final one at once."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
@@ -144,6 +153,9 @@ class Evaluator:
                 self._storage.disk.save(BEST, self._storage.put_off.pop(BEST))
             if epoch != self._node.state.epoch:  # the owner wants to see the rollback's effect
                 due_at, epoch = now(), self._node.state.epoch
+            if must_wait() and not self._is_finished:  # waiting must not count as scoring
+                due_at = min(due_at, now() + PAUSE_MIN_S)  # the next scorer has its own speed
+                continue
             is_final = self._is_finished and not self.is_up_to_date
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
             states = self._unscored()
@@ -190,7 +202,7 @@ class Evaluator:
     async def _evaluate_base(self, score: Score) -> None:
         try:
             if self._scores.base is None:
-                await self._score((), score, is_final=False)
+                await self._score((), score, self._is_finished)
         except Expected as error:
             self._lack_comparison(reason_of(error))
 
@@ -206,10 +218,13 @@ class Evaluator:
         logger.warning("%s", self._comparison_problem)
 
     def _keep(self, scores: _Scores, tokens: int, measured: Measured) -> None:
-        self._scores, disk = scores, self._storage.disk
-        disk.save("scores", write_model, self._path, scores)
-        accuracies = {} if measured.accuracy is None else {"accuracy/held_out": measured.accuracy}
-        disk.save("curves", self._curves.add, tokens, {"loss/held_out": measured.loss} | accuracies)
+        earlier = scores.precisions or ("float32",) * bool(self._scores.curve)  # of older releases
+        precisions, disk = tuple(dict.fromkeys((*earlier, measured.precision))), self._storage.disk
+        self._scores = scores.model_copy(update={"precisions": precisions})
+        disk.save("scores", write_model, self._path, self._scores)
+        name = "held_out" + f"_{measured.precision}" * (measured.precision != precisions[0])
+        accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
+        disk.save("curves", self._curves.add, tokens, {f"loss/{name}": measured.loss} | accuracies)
 
     async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
         anchors, is_final = [state.anchor for state in states], self._is_finished
@@ -222,7 +237,8 @@ class Evaluator:
             if (findings := await self._score(anchors, score, is_final)) is None:
                 return
             assert findings.merged
-            loss, accuracy = findings.merged
+            loss, accuracy, precision = findings.merged
+            await self._rescore_in(precision, score)
             if not math.isfinite(loss):
                 self._diverged_in = epoch
                 raise UserError(f"its loss is {loss}")
@@ -232,6 +248,7 @@ class Evaluator:
                 tokens=tokens,
                 loss=loss,
                 accuracy=accuracy,
+                precision=precision,
                 is_average=any(each.average.num_samples > 1 for each in averaged or ()),
                 epoch=epoch,
             )
@@ -242,7 +259,7 @@ class Evaluator:
             if self.best is None or loss < self.best.loss:
                 await self._keep_best(scored, anchors)
         except Expected as error:
-            self._fail(states, reason_of(error))
+            self._fail(states, error)
             return
         scores = self._scores.followed_by(scored)
         if is_final and not findings.problem:
@@ -254,13 +271,44 @@ class Evaluator:
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
-    def _fail(self, states: Sequence[FragmentState], reason: str) -> None:
+    async def _rescore_in(self, precision: str, score: Score) -> None:
+        """Scores the best model and the base again, if their scores are of another precision."""
+        storage = self._storage
+        if any(each and each.precision != precision for each in (self.best, self._scores.newest)):
+            logger.warning("scores are in %s now, so the best model is scored again", precision)
+            if write := storage.put_off.pop(BEST, None):
+                await storage.disk.run(write)
+            best, sizes = None, [p.size for p in storage.replica.fragments]
+            if self.best:
+                with logging_store_errors():
+                    best, anchors = await storage.disk.run(read_best, self._directory, sizes)
+            if best:
+                measured = (await score(anchors, Wanted(is_urgent=self._is_finished))).merged
+                if not (measured and measured.precision == precision):
+                    raise UserError("the precision of the scores has changed again")
+                is_finite = math.isfinite(measured.loss)
+                best = best.model_copy(update=measured._asdict()) if is_finite else None
+            self._scores = self._scores.model_copy(update={"newest": None})
+            if self._keeper:
+                await self._keeper.keep_one_score(best)
+            if best:
+                await self._keep_best(best, anchors)
+            else:
+                self.best = None
+        if self._scores.base and self._scores.base.precision != precision:
+            self._scores = self._scores.model_copy(update={"base": None})
+            await self._evaluate_base(score)
+
+    def _fail(self, states: Sequence[FragmentState], error: Exception) -> None:
+        reason = reason_of(error)
         if self._is_scored(states):  # only the samples were missing
             self._compared = _digests(states)
             self._lack_comparison(reason)
         else:
+            is_news = not (self.problem and isinstance(error, LacksRoom))
             self._failed, self.problem = _digests(states), f"the evaluation failed: {reason}"
-            logger.warning("%s; it is tried again later", self.problem)
+            if is_news:
+                logger.warning("%s; it is tried again later", self.problem)
 
     async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
         storage, write = self._storage, partial(write_best, self._directory, scored, anchors)
@@ -284,7 +332,7 @@ class Evaluator:
     ) -> Findings | None:
         """Takes the base's score as well, while that is missing. Returns None if the run finishes
         first, so that the final model need not wait."""
-        wanted = Wanted(base=self._scores.base is None, samples=is_final, is_urgent=is_final)
+        wanted = Wanted(self._scores.base is None, is_final and bool(anchors), is_urgent=is_final)
         scoring = asyncio.ensure_future(score(anchors, wanted))
         try:
             while not scoring.done() and (is_final or not self._is_finished):
@@ -324,9 +372,10 @@ class Evaluator:
 
 
 def _comparison(base: Measured | None, final: ScoredModel) -> str:
+    what = "held-out loss" + f" in {final.precision}" * (final.precision != "float32")
     if base is None:
-        return f"held-out loss: {final.loss:.4f} after training"
-    words = f"held-out loss: {base.loss:.4f} before training, {final.loss:.4f} after"
+        return f"{what}: {final.loss:.4f} after training"
+    words = f"{what}: {base.loss:.4f} before training, {final.loss:.4f} after"
     if base.accuracy is not None and final.accuracy is not None:
         words += f"; accuracy: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
     return words if final.loss <= base.loss else f"{words}; training has made the loss worse"

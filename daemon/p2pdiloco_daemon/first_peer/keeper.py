@@ -8,7 +8,7 @@ import asyncio
 import logging
 import shutil
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,6 +18,7 @@ from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Rollback, Target
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_daemon.first_peer.best_model import ScoredModel
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
@@ -35,6 +36,8 @@ KEPT_SHARE = CHECKPOINT_SHARE / 2
 """Of the write budget. The best model has the other half."""
 PERIOD_S = 60.0
 """The shortest time between two states."""
+UNSCORED_S = 900.0
+"""Where scores are further apart than this, states without one are kept in between."""
 REACH_S = 2 * 86_400.0
 """One state that is older than this is enough: it covers a weekend."""
 KEPT = "kept state"
@@ -61,6 +64,8 @@ class Keeper:
         self._unwritten: KeptState | None = None
         """The best one, until it is written."""
         self._lacks_room = False
+        self._unscored_s = 0.0
+        """The time since the last offer."""
         with logging_store_errors():
             self._disk.keep_only(self._written)
 
@@ -87,7 +92,9 @@ class Keeper:
 
     def offer(self, candidate: Candidate, loss: float | None = None) -> None:
         kept = candidate.kept.model_copy(update={"loss": loss})
-        if any(each.version == kept.version for each in self._written):
+        self._unscored_s = 0.0
+        same = [each for each in self._written if each.version == kept.version]
+        if same and (loss is None or same[0].loss is not None):
             return
         storage, write = self._storage, partial(self._write, replace(candidate, kept=kept))
         if best_of([*filter(None, [self.best]), kept]) is kept:
@@ -97,13 +104,28 @@ class Keeper:
             self._allowance.spend(self._num_bytes)
             storage.disk.save(KEPT, write)
 
-    async def run(self, is_scored: bool) -> None:
-        """Where the model `is_scored`, the evaluator offers the states."""
+    async def run(self, scores_work: Callable[[], bool]) -> None:
+        """Keeps states without a score whenever the evaluator offers none."""
         while True:
             await asyncio.sleep(PERIOD_S)
             self._write_best_if_allowed()
-            if not is_scored and (candidate := self.candidate()):
+            self._unscored_s += PERIOD_S
+            is_due = self._unscored_s >= UNSCORED_S or not scores_work()
+            if is_due and (candidate := self.candidate()):
                 self.offer(candidate)
+
+    async def keep_one_score(self, best: ScoredModel | None) -> None:
+        """Gives the state of the best model its new score, and forgets those of all others."""
+
+        def describe() -> None:
+            for kept in self._disk.listed():
+                new = best.loss if best and kept.digests == best.digests else None
+                self._disk.describe(kept.model_copy(update={"loss": new}))
+            self._written = self._disk.listed()
+
+        if write := self._storage.put_off.pop(KEPT, None):
+            await self._storage.disk.run(write)
+        await self._storage.disk.run(describe)
 
     def _write_best_if_allowed(self) -> None:
         storage = self._storage
@@ -118,7 +140,9 @@ class Keeper:
         try:
             num_places = self._num_places(len(before))
             is_new = all(each.version != kept.version for each in before)
-            if num_places and is_new and kept in thinned([*before, kept], num_places):
+            if kept.loss is not None and any(each.targets == kept.targets for each in before):
+                self._disk.describe(kept)
+            elif num_places and is_new and kept in thinned([*before, kept], num_places):
                 self._disk.write(kept, candidate.states, candidate.chains)
                 with self._files.locked():  # no order may name a state while it is removed
                     named = self._named(min(chain[-1].epoch for chain in candidate.chains))

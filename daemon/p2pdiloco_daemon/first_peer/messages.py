@@ -86,13 +86,19 @@ def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
     return lines if audience.is_open or audience.is_local else [*lines, WAYS_OUT]
 
 
-def following(options: FirstPeerOptions, page_url: str, why_unscored: str | None) -> list[str]:
+def following(
+    options: FirstPeerOptions, page_url: str, why_unscored: str | None, no_room: str | None
+) -> list[str]:
+    best = "and the best one by held-out loss"
+    if why_unscored:
+        best = f"but no best one: {why_unscored}"
+    elif no_room:
+        node = "this machine's node" if options.exports else "a `p2pdiloco join` on this machine"
+        best = f"but a best one only while {node} scores for it: to score by itself, {no_room}"
     return [
         f"the status page is at {page_url}",
         f"curves: tensorboard --logdir {shlex.quote(str(curves_path(options.directory)))}",
-        f"this peer keeps the newest model, but no best one: {why_unscored}"
-        if why_unscored
-        else "this peer keeps the newest model, and the best one by held-out loss",
+        f"this peer keeps the newest model, {best}",
     ]
 
 

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
-from functools import partial
 
 from aiohttp import web
 
@@ -25,14 +24,13 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.keeper import Keeper
+from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.first_peer.scorer import Scorer
-from p2pdiloco_daemon.first_peer.scoring import (
-    examine,
-    why_no_room,
-    why_unscored,
-)
+from p2pdiloco_daemon.first_peer.scoring import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.limits.resources import relief_to_follow
+from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
@@ -90,6 +88,8 @@ class Observer:
         options = peer.options
         self.shell = shell = node.shell
         self.why_unscored = why_unscored
+        self.no_room: str | None = None
+        """Why it could not have scored by itself at its start."""
         self.concluded = asyncio.Event()
         """Set once the owner has been told the result, and while the run stays finished."""
         self.own_loss = ""
@@ -103,11 +103,14 @@ class Observer:
             options.directory, shell.node, shell.storage, curves, node.average, self._keeper
         )
         self._evaluator.problem = self.why_unscored
-        self._scorer = Scorer(partial(examine, options.signed.spec, options.directory))
+        threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them
+        spec = options.signed.spec
+        self._learner = OwnLearner(spec, options.directory, options.node_directory, threads)
+        self._scorer = Scorer(self._learner.examine)
         shell.held_out_loss = self._held_out_loss
 
-    async def _held_out_loss(self, anchors: Sequence[Vector]) -> float | None:
-        return None if self.why_unscored else await self._scorer.loss(anchors)
+    async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
+        return None if self.why_unscored else await self._scorer.measure(anchors)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         shell, packed = self.shell, self._peer.options.signed.pack()
@@ -144,16 +147,21 @@ class Observer:
                 shell, peer.exchange, peer.traffic, peer.network
             )
         if self._keeper:
-            background["kept states"] = self._keeper.run(is_scored=not self.why_unscored)
+            background["kept states"] = self._keeper.run(lambda: not self._evaluator.problem)
         if not self.why_unscored:
-            background["evaluation"] = self._evaluator.run(self._scorer.examine)
+            learner = self._learner
+            background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
+            background["evaluation"] = self._evaluator.run(
+                self._scorer.examine, must_wait=lambda: learner.presence is Presence.EXPECTED
+            )
         return background
 
     def invite_name_of(self, peer: PeerId) -> str | None:
         return self._peer.registry.invite_name_of(peer)
 
     def evaluation(self) -> Evaluation:
-        return self._evaluator.status()
+        scorer = None if self.concluded.is_set() else self._learner.presence.value
+        return replace(self._evaluator.status(), scorer=scorer)
 
     def accounts(self) -> Sequence[Account]:
         assert self.shell.node.state.orders
@@ -198,8 +206,9 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
     signed, directory = peer.options.signed, peer.options.directory
     unscored: str | None = "this peer was started with --no-evaluate"
     if peer.options.evaluates:
-        unscored = why_unscored(signed.spec) or await why_no_room(signed.spec, directory)
-    relief = await asyncio.to_thread(relief_to_follow, signed.spec, not unscored)
+        unscored = why_unscored(signed.spec)
+    no_room = None if unscored else await why_no_room(signed.spec, directory)
+    relief = await asyncio.to_thread(relief_to_follow, signed.spec, not (unscored or no_room))
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
@@ -207,7 +216,7 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
         observer = await storage.disk.run(Observer, peer, node, curves, unscored)
-        node.reporter.owner_view = observer
+        node.reporter.owner_view, observer.no_room = observer, no_room
         await observer.update_registry()  # before a catch-up replaces the chains
         node.start()
         for name, work in observer.background_tasks().items():

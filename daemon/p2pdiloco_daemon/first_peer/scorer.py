@@ -1,10 +1,11 @@
-"""Lets one scoring child run at a time, the urgent ones first."""
+"""Lets one score run at a time, the urgent ones first."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.learner.messages import Measured
 
 Examine = Callable[[Sequence[Vector], Wanted], Coroutine[None, None, Findings]]
 
@@ -18,11 +19,12 @@ class Scorer:
         self._turn = asyncio.Lock()
         self._background: asyncio.Task[Findings] | None = None
 
-    async def loss(self, anchors: Sequence[Vector]) -> float:
-        """Scores the anchors at once, for a check of lone work. The loss may be NaN."""
-        findings = await self.examine(anchors, Wanted(is_urgent=True))
-        assert findings.merged
-        return findings.merged.loss
+    async def measure(self, anchors: Sequence[Vector]) -> Measured | None:
+        """Scores the anchors at once if there is room, for a check of lone work."""
+        try:
+            return (await self.examine(anchors, Wanted(is_urgent=True))).merged
+        except LacksRoom:
+            return None
 
     async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
         """Work that has to give way is repeated as urgent, so that it does so only once."""

@@ -4,14 +4,11 @@ import asyncio
 import math
 import mmap
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from itertools import islice
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
-
-import numpy as np
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import USABLE_SHARE
@@ -21,14 +18,15 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.first_peer.best_model import split_anchors
+from p2pdiloco_daemon.learner.lending import mapped_anchors
+from p2pdiloco_daemon.learner.messages import Answers, Measured
 from p2pdiloco_daemon.limits.estimates import scorer_bytes
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
+from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -42,27 +40,17 @@ from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from p2pdiloco.tasks.base import Prompt, Task
+    from p2pdiloco.tasks.base import Task
 
-TIMEOUTS = Timeouts(total_s=3600.0)
-"""Enough for billions of parameters on one busy core."""
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
-NUM_SAMPLES, PROMPT_CHARS_MAX = 3, 500
-"""With their answers, they fit a screen."""
-PROMPTS_LOOKED_AT = 32
-"""Enough to find some that differ."""
-ANSWERS_S = 45.0
-"""For all answers of one model, so that the owner waits at most a minute and a half."""
 
 
-class Measured(NamedTuple):
-    loss: float
-    """In nats per token."""
-    accuracy: float | None = None
+class LacksRoom(UserError):
+    """This machine has no room for the scorer now."""
 
 
 class Wanted(NamedTuple):
-    """What a child does, beside scoring the anchors that it is given."""
+    """What a scorer does, beside scoring the anchors that it is given."""
 
     base: bool = False
     samples: bool = False
@@ -74,7 +62,7 @@ class Findings(NamedTuple):
     base: Measured | None = None
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
-    """Why the child has ended before it had all that was wanted."""
+    """Why the scorer has ended before it had all that was wanted."""
 
 
 class ScoreRequest(NamedTuple):
@@ -84,6 +72,7 @@ class ScoreRequest(NamedTuple):
     """They come on the child's stdin."""
     is_dry: bool = False
     """Whether the child only looks for room."""
+    threads: int = 1
 
 
 SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findings, Findings)
@@ -104,39 +93,56 @@ async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
         return None
     try:
         request = ScoreRequest(directory, Wanted(is_urgent=True), is_dry=True)
-        await call_in_child(SCORE, request, DRY_TIMEOUTS)
+        return (await call_in_child(SCORE, request, DRY_TIMEOUTS)).problem
     except (UserError, ChildFailed) as error:
-        return f"it does not score, since {error}; the members' pages show the held-out loss"
-    return None
+        return str(error)
 
 
 async def examine(
-    spec: RunSpec, directory: Path, anchors: Sequence[Vector], wanted: Wanted
+    spec: RunSpec, directory: Path, anchors: Sequence[Vector], wanted: Wanted, threads: int = 1
 ) -> Findings:
     """Scores the anchors, if there are any, and then does what else is wanted. A loss may be NaN.
-    Raises UserError or OSError, unless the child has found something before it failed."""
+    Raises UserError or OSError, unless the child has found something before it failed. The caller
+    sets the deadline."""
     found: list[Findings] = []
 
     async def keep(findings: Findings) -> None:
         found.append(findings)
 
-    weights = await asyncio.to_thread(_unnamed_file, spec, directory, anchors) if anchors else None
+    request = ScoreRequest(directory, wanted, has_anchors=bool(anchors), threads=threads)
+    opening = weights_file(directory, anchors, scorer_bytes(spec)) if anchors else nullcontext()
     try:
-        request = ScoreRequest(directory, wanted, has_anchors=bool(anchors))
-        return await call_in_child(SCORE, request, TIMEOUTS, stdin=weights, on_progress=keep)
+        async with opening as weights:
+            findings = await call_in_child(SCORE, request, stdin=weights, on_progress=keep)
     except (UserError, ChildFailed) as error:
         if not found:
             raise UserError(str(error)) from error
         return found[-1]._replace(problem=str(error))
+    if findings.problem:
+        raise LacksRoom(findings.problem)
+    return findings
+
+
+@asynccontextmanager
+async def weights_file(
+    directory: Path, anchors: Sequence[Vector], spare_bytes: int = 0
+) -> AsyncIterator[IO[bytes]]:
+    """Yields an unnamed file in memory, or on disk if that would not leave `spare_bytes`."""
+    file = await asyncio.to_thread(_unnamed_file, directory, anchors, spare_bytes)
+    try:
+        yield file
     finally:
-        if weights:
-            await asyncio.to_thread(weights.close)
+        await asyncio.to_thread(file.close)
 
 
-def _unnamed_file(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> IO[bytes]:
-    """Returns a file in memory, or on disk where memory is short."""
+def samples_of(before: Answers, after: Answers) -> tuple[Sample, ...]:
+    pairs = zip(before, after, strict=True)
+    return tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
+
+
+def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) -> IO[bytes]:
     num_bytes = sum(anchor.nbytes for anchor in anchors)
-    if free_host_bytes() >= scorer_bytes(spec) + num_bytes:
+    if free_host_bytes() >= max(spare_bytes, num_bytes) + num_bytes:
         fd = open_memory_file(num_bytes)
         with mmap.mmap(fd, num_bytes) as memory:
             for piece in (piece for anchor in anchors for piece in pieces(anchor)):
@@ -157,44 +163,41 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     if not request.wanted.is_urgent:
         work_in_background()
     # imported late: this takes seconds, which should be spent at low priority too
+    import torch
+
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
+    from p2pdiloco_daemon.learner.answers import answers_of
     from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 
     quiet_libraries()
+    torch.set_num_threads(request.threads)
     signed = read_signed_spec(request.directory)
     assert signed, "the first peer is running"
     try:
         room = room_to_score(signed.spec)
     except NoRoom as error:
-        raise UserError(f"the model {error}") from error
+        return Findings(problem=f"the model {error}")
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     model, found = load_to_score(task, room), Findings()
     if request.has_anchors:
-        set_weights(model, task.spec, anchors := _anchors_on_stdin(signed.spec))
+        sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+        set_weights(model, task.spec, anchors := mapped_anchors(sys.stdin.fileno(), sizes))
         report(found := Findings(merged=_measure(task, model)))
     if request.wanted.base:
-        set_weights(model, task.spec, _base_anchors(request.directory, signed.spec))
+        set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
         report(found := found._replace(base=_measure(task, model)))
-    if request.wanted.samples and (prompts := _prompts_to_show(task)):
-        set_weights(model, task.spec, _base_anchors(request.directory, signed.spec))
-        before = _answers(task, model, prompts)
+    if request.wanted.samples:
+        set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
+        before = answers_of(task, model)
         set_weights(model, task.spec, anchors)
-        after = _answers(task, model, prompts)
-        texts = [_end_of(each.text.strip()) for each in prompts]
-        found = found._replace(samples=tuple(map(Sample, texts, before, after)))
+        found = found._replace(samples=samples_of(before, answers_of(task, model)))
     return found
 
 
-def _anchors_on_stdin(spec: RunSpec) -> list[Vector]:
-    sizes = [fragment.size for fragment in fragments_of(spec)]
-    weights = mmap.mmap(sys.stdin.fileno(), 4 * sum(sizes), access=mmap.ACCESS_READ)
-    return split_anchors(np.frombuffer(weights, np.float32), sizes)
-
-
-def _base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
+def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
     """Maps the genesis files, since there may be no room for another copy of the weights."""
     assert spec.genesis
     anchors = []
@@ -209,24 +212,6 @@ def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")
     return Measured(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
-
-
-def _prompts_to_show(task: "Task") -> list["Prompt"]:
-    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
-    return [each for each in distinct if each.text.strip()][:NUM_SAMPLES]
-
-
-def _answers(task: "Task", model: "PreTrainedModel", prompts: Sequence["Prompt"]) -> list[Answer]:
-    """Widens a base in 16 bits once and not for each token, if that leaves ample memory."""
-    from torch.nn.utils import parametrize
-
-    has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
-    with parametrize.cached() if has_room else nullcontext():
-        return [Answer(*task.answer(model, each, ANSWERS_S / len(prompts))) for each in prompts]
-
-
-def _end_of(text: str) -> str:
-    return text if len(text) <= PROMPT_CHARS_MAX else f"... {text[-PROMPT_CHARS_MAX:]}"
 
 
 if __name__ == "__main__":

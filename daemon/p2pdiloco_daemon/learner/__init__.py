@@ -1,8 +1,10 @@
 """The learner process, and the daemon's side of it.
 
 advice           Tells an attached script when its steps are wasted, and when it may leave.
+answers          Has a model answer a few held-out prompts, for its owner to read.
 attached         The daemon's handle on a learner that is an attached script.
 control          The learner's end of the control socket, which never blocks a step.
+deadline         The time that a score may take, from the times that were measured.
 delivery         Weights that the daemon streams into shared memory without a copy.
 device           Selects the devices that a learner trains on.
 fitting          Measures the learner's device for `p2pdiloco.models.fit`.
@@ -11,6 +13,7 @@ group            The built-in learner on several devices, with rank 0 directing 
 handshake        The daemon's handshake with a script that connects to its socket.
 interface        Interfaces of a task's trainer and evaluator in the learner process.
 learner          The daemon's handle on its learner process.
+lending          Lends a node's learner to a first peer on the same machine.
 listener         The socket on which a node accepts scripts, one at a time.
 loop             The learner's main loop: inner steps, with commands in between.
 messages         Messages between the daemon and its learner process.

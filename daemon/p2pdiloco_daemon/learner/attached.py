@@ -95,7 +95,7 @@ class AttachedLearner(Learner):
         node: CoreState,
     ) -> None:
         super().__init__(options, on_event, executor, memory_fd)
-        self._returns_memory = memory_bytes(self._sizes) > KEPT_BYTES_MAX
+        self._returns_memory = memory_bytes(self.sizes) > KEPT_BYTES_MAX
         self._listener = listener
         self._anchors = anchors
         self._finished = finished
@@ -113,9 +113,8 @@ class AttachedLearner(Learner):
         if self._script:
             self._script.writer.transport.abort()
 
-    async def score(self, anchors: Sequence[Vector]) -> float | None:
+    async def score(self, anchors: Sequence[Vector]) -> None:
         """A script has no held-out set that the daemon knows of."""
-        return None
 
     def limit(self, tokens: int | None) -> None:
         """A script never waits, and steps that are taken anyway had better count."""

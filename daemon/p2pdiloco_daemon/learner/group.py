@@ -25,6 +25,7 @@ from p2pdiloco.models.sharding import reshard, shard_model
 from p2pdiloco.protocol.spans import Span, packed, unpacked
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner.interface import Evaluator
+from p2pdiloco_daemon.learner.messages import Answers
 from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
 
 COLLECTIVE_TIMEOUT = timedelta(minutes=10)
@@ -129,6 +130,10 @@ class Group(LocalFragments):
     def score(self) -> Score | None:
         self._send_if_sharded(_Signal.SCORE)
         return self._evaluated(self._evaluator.score)
+
+    def answers(self) -> Answers | None:
+        """Shards give none, since each rank would end an answer by its own clock."""
+        return None if self._is_sharded else self._evaluator.answers()
 
     def predictions(self) -> bytes:
         self._send_if_sharded(_Signal.PREDICT)

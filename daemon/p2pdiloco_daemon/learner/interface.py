@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from p2pdiloco.protocol.spans import Span
+from p2pdiloco_daemon.learner.messages import Answers
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
@@ -59,5 +60,8 @@ class Evaluator(Protocol):
 
     def score(self) -> "Score | None":
         """Returns the held-out score, or None if nothing is held out."""
+
+    def answers(self) -> Answers | None:
+        """Answers held-out prompts; None if this learner cannot."""
 
     def predictions(self) -> bytes: ...

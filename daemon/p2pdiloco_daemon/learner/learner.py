@@ -23,6 +23,7 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.learner.deadline import ScoreDeadline
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import (
     UNLIMITED,
@@ -44,6 +45,7 @@ from p2pdiloco_daemon.learner.messages import (
     Installed,
     Limit,
     LoopEnded,
+    Measured,
     Message,
     Ready,
     ReleaseSnapshot,
@@ -208,6 +210,7 @@ class LearnerOptions:
 @dataclass(frozen=True, slots=True)
 class _Scoring:
     anchors: Sequence[Vector]
+    command: ScoreIncoming
     answer: asyncio.Future[IncomingScored | None]
     """None if the process has ended."""
 
@@ -242,15 +245,15 @@ class Learner(Supervisor[Command, Message]):
         self._options = options
         self._on_event = on_event
         self._executor = executor
-        self._sizes = tuple(fragment.size for fragment in options.fragments)
-        self._memory = SharedTensors(memory_fd, self._sizes)
+        self.sizes = tuple(fragment.size for fragment in options.fragments)
+        self._memory = SharedTensors(memory_fd, self.sizes)
         self._to_install: dict[int, Delivery] = {}
         self._starts: dict[int, Weights] = {}
         """The values of the newest install of each fragment, which the storage holds anyway."""
         self._last_snapshots: dict[int, Snapshot] = {}
         self._is_eager = False
         self._installable = asyncio.Event()
-        self._serials = [0] * len(self._sizes)
+        self._serials = [0] * len(self.sizes)
         self._last_request = 0
         self._paused = False
         self._returns_memory = True
@@ -258,9 +261,15 @@ class Learner(Supervisor[Command, Message]):
         """Fragments whose `incoming` vector the process has read."""
         self._to_score: deque[_Scoring] = deque()
         """Once the first one is sent, it stays until the process has answered."""
+        self.score_deadline = ScoreDeadline()
+        self._score_precision = "float32"
         self._num_oom_kills = 0
         self._system_oom_kills = 0
         """The kernel's count when the present process was started."""
+
+    @property
+    def is_up(self) -> bool:
+        return self._ready_child() is not None
 
     def install(self, fragment: int, version: int, values: Vector) -> bool:
         """Has the learner overwrite a fragment at its next step boundary; answered by `Installed`.
@@ -338,7 +347,7 @@ class Learner(Supervisor[Command, Message]):
         kept_since: Weights | None = None,
     ) -> bool:
         values = weights.values
-        assert values.shape == (self._sizes[command.fragment],) and values.dtype == np.float32
+        assert values.shape == (self.sizes[command.fragment],) and values.dtype == np.float32
         p, child = command.fragment, self._ready_child()
         if child is None:
             return False
@@ -393,20 +402,26 @@ class Learner(Supervisor[Command, Message]):
         if child := self._ready_child():
             child.send(Evaluate())
 
-    async def score(self, anchors: Sequence[Vector]) -> float | None:
-        """Returns the held-out loss of these values, or None if the run has none. Training goes on
-        from the learner's own, and a paused learner answers too. Raises P2PDilocoError."""
+    async def score(self, anchors: Sequence[Vector]) -> Measured | None:
+        """Returns the held-out score of these values, or None if the run has none."""
         if self._options.spec.traits.why_unscored:
             return None
-        if self._ready_child() is None:
+        return (await self.examine(anchors, wants_answers=False)).measured
+
+    async def examine(self, anchors: Sequence[Vector], wants_answers: bool) -> IncomingScored:
+        """Scores these values, or has them answer prompts. Training goes on from the learner's own,
+        and a paused learner answers too. Raises P2PDilocoError."""
+        if not self.is_up:
             raise P2PDilocoError("the learner is not running")
-        scoring = _Scoring(anchors, asyncio.get_running_loop().create_future())
-        self._to_score.append(scoring)
+        answer = asyncio.get_running_loop().create_future()
+        self._to_score.append(scoring := _Scoring(anchors, ScoreIncoming(wants_answers), answer))
         self._installable.set()
-        scored = await scoring.answer
+        async with self.score_deadline.applied():
+            scored = await scoring.answer
         if not (scored and scored.was_scored):
-            raise P2PDilocoError("the learner gave no score" if scored else "the learner died")
-        return scored.loss
+            lack = "gave no answers" if wants_answers else "gave no score"
+            raise P2PDilocoError(f"the learner {lack if scored else 'died'}")
+        return scored
 
     def _answer_score(self, scored: IncomingScored | None) -> None:
         if not (answer := self._to_score.popleft().answer).cancelled():
@@ -490,8 +505,8 @@ class Learner(Supervisor[Command, Message]):
                 return
             case IncomingScored():
                 if self._to_score:  # an attached script may say anything
-                    self._answer_score(message)
-                    for p in range(len(self._sizes)):
+                    self._answer_score(replace(message, precision=self._score_precision))
+                    for p in range(len(self.sizes)):
                         self._was_read(child, p)
                 return
             case Ready():
@@ -499,7 +514,18 @@ class Learner(Supervisor[Command, Message]):
                 child.send(SetPaused(self._paused))
             case Installed() | Blended():
                 self._was_read(child, message.fragment)
+        self._note(message)
         self._on_event(message)
+
+    def _note(self, message: Message) -> None:
+        """A score waits for a step. Only an adapter's base is held in fewer than 32 bits."""
+        match message:
+            case StepsDone():
+                self.score_deadline.measured(message.step_s / max(1, message.steps))
+            case Evaluated():
+                self.score_deadline.measured(message.seconds)
+            case Fitted() if self._options.spec.adapter:
+                self._score_precision = message.precision
 
     def _was_read(self, child: Connection[Command], fragment: int) -> None:
         child.installing.discard(fragment)
@@ -536,19 +562,19 @@ class Learner(Supervisor[Command, Message]):
                 read = self._memory.incoming[self._to_discard.pop()]
                 await loop.run_in_executor(self._executor, self._memory.discard, read)
             if self._to_score and not child.installing:
-                await self._lend(child, self._to_score[0].anchors)
+                await self._lend(child, self._to_score[0])
                 continue
             for p in sorted(self._to_install.keys() - child.installing):
                 child.installing.add(p)
                 await self._write(child, self._to_install.pop(p))
 
-    async def _lend(self, child: Connection[Command], anchors: Sequence[Vector]) -> None:
+    async def _lend(self, child: Connection[Command], scoring: _Scoring) -> None:
         """Takes all of `incoming` for a score. Installs wait meanwhile."""
         loop = asyncio.get_running_loop()
-        child.installing.update(range(len(anchors)))
-        for target, anchor in zip(self._memory.incoming, anchors, strict=True):
+        child.installing.update(range(len(scoring.anchors)))
+        for target, anchor in zip(self._memory.incoming, scoring.anchors, strict=True):
             await loop.run_in_executor(self._executor, np.copyto, target, anchor)
-        child.send(ScoreIncoming())
+        child.send(scoring.command)
 
     async def _write(self, child: Connection[Command], delivery: Delivery) -> None:
         target = self._memory.incoming[delivery.command.fragment]

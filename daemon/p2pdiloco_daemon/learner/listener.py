@@ -6,8 +6,8 @@ It is open from the node's start.
 import asyncio
 import select
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -15,11 +15,11 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_daemon.learner.handshake import (
+    SOCKET_NAME,
     SOCKET_OWNER,
     Refused,
     Waiting,
     Welcome,
-    socket_path,
 )
 from p2pdiloco_daemon.system.processes.channel import pack
 
@@ -79,23 +79,31 @@ class ScriptListener:
         return self.opening
 
 
+def listening_for_scripts(
+    directory: Path, listener: ScriptListener
+) -> AbstractAsyncContextManager[None]:
+    return listening(directory / SOCKET_OWNER, listener.run)
+
+
 @asynccontextmanager
-async def listening_for_scripts(directory: Path, listener: ScriptListener) -> AsyncIterator[None]:
-    """Listens for scripts during the block. Only this user can connect. Raises UserError if the
-    socket cannot be made."""
-    with socket_prefix(directory / SOCKET_OWNER), socket.socket(socket.AF_UNIX) as listening:
-        path = socket_path(directory)
+async def listening(
+    owner: Path, accept: Callable[[socket.socket], Coroutine[None, None, None]]
+) -> AsyncIterator[None]:
+    """Runs `accept` on the socket of `owner` during the block. Only this user can connect. Raises
+    UserError if the socket cannot be made."""
+    with socket_prefix(owner) as prefix, socket.socket(socket.AF_UNIX) as listener:
+        path = Path(prefix + SOCKET_NAME)
         try:
-            listening.bind(str(path))
-            path.chmod(0o600)
+            listener.bind(str(path))
+            await asyncio.to_thread(path.chmod, 0o600)
         except OSError as error:
             raise UserError(
                 f"the socket {path} cannot be made ({error.strerror}); choose another directory"
             ) from error
-        listening.listen()
-        listening.setblocking(False)
+        listener.listen()
+        listener.setblocking(False)
         async with asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(listener.run(listening), name="listening for scripts")
+            running = tasks.create_task(accept(listener), name=f"listening at {path.name}")
             try:
                 yield
             finally:

@@ -3,6 +3,7 @@
 It waits only while it is paused, lacks a fragment, or has no episodes in an rl run.
 """
 
+import json
 import math
 import time
 from collections.abc import Callable
@@ -71,7 +72,7 @@ class LearnerProcess:
         self._is_idle = False
         self._after_step = after_step
         self._evaluation_wanted = evaluates_first
-        self._has_incoming_model = False
+        self._incoming_model: messages.ScoreIncoming | None = None
         self._evaluated_at = clock()
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
@@ -138,7 +139,7 @@ class LearnerProcess:
             case messages.Evaluate():
                 self._evaluation_wanted = True
             case messages.ScoreIncoming():
-                self._has_incoming_model = True
+                self._incoming_model = command
             case messages.Learn():
                 self._receive_share(command)
             case messages.Advise() | messages.Linger():
@@ -171,14 +172,17 @@ class LearnerProcess:
 
     def _score_incoming_if_asked(self) -> None:
         """Scores another model in the place of the local one, so that none is built beside it."""
-        if not self._has_incoming_model or self._server.is_stopping:
+        if self._incoming_model is None or self._server.is_stopping:
             return
-        self._has_incoming_model = False
+        wants_answers, self._incoming_model = self._incoming_model.wants_answers, None
+        scored = messages.IncomingScored(math.nan, was_scored=False)
         self._server.swap_with_incoming()
-        score = self._evaluator.score()
+        if not wants_answers and (score := self._evaluator.score()):
+            scored = messages.IncomingScored(score.nats_per_token, True, score.accuracy)
+        if wants_answers and (answers := self._evaluator.answers()) is not None:
+            scored = messages.IncomingScored(math.nan, True, answers=json.dumps(answers))
         self._server.swap_with_incoming()
-        loss = score.nats_per_token if score else math.nan
-        self._control.post(messages.IncomingScored(loss, was_scored=score is not None))
+        self._control.post(scored)
 
     def _evaluate_if_due(self) -> None:
         """Evaluates if requested or due. This does not count as a stall."""

@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, starmap
+from typing import NamedTuple
 
 import msgpack
 
@@ -25,6 +26,19 @@ UNREQUESTED = 0
 """The request id of an eager learner's own snapshots."""
 
 UNLIMITED = (1 << 63) - 1
+
+Answers = list[tuple[str, str, bool]]
+"""Prompts, each with a model's answer and whether a limit has cut that short."""
+
+
+class Measured(NamedTuple):
+    """A held-out score. Only those of one `precision` may be compared."""
+
+    loss: float
+    """In nats per token."""
+    accuracy: float | None = None
+    precision: str = "float32"
+
 
 # Commands, from the daemon to the learner.
 
@@ -187,6 +201,9 @@ class Evaluate:
 class ScoreIncoming:
     """All of `incoming` holds a model to score. Answered by `IncomingScored`; until then the
     learner has those vectors to itself."""
+
+    wants_answers: bool = False
+    """In place of the score."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,6 +372,16 @@ class IncomingScored:
     loss: float
     """Nats per token."""
     was_scored: bool
+    accuracy: float = math.nan
+    answers: str = ""
+    """`Answers` as JSON."""
+    precision: str = "float32"
+    """The daemon fills this in."""
+
+    @property
+    def measured(self) -> Measured:
+        accuracy = None if math.isnan(self.accuracy) else self.accuracy
+        return Measured(self.loss, accuracy, self.precision)
 
 
 @dataclass(frozen=True, slots=True)

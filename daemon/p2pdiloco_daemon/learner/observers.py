@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import TypeVar
 
 import torch
@@ -14,6 +15,7 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.answers import answers_of
 from p2pdiloco_daemon.learner.control import LearnerSocket
 
 ROUTING_STEPS = 20
@@ -33,6 +35,9 @@ class TaskEvaluator:
 
     def score(self) -> Score | None:
         return self._if_it_fits("held-out score", self._task.score)
+
+    def answers(self) -> messages.Answers | None:
+        return self._if_it_fits("round of answers", partial(answers_of, self._task))
 
     def predictions(self) -> bytes:
         if not self._task.spec.sync.gossips:

@@ -171,6 +171,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         owner = node.start()
         learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
+        if context.lender:
+            context.lender.learner = learner
         rollouts = None
         if generates:
             rollouts = await stack.enter_async_context(_generating(context, run, worker))
@@ -257,7 +259,7 @@ def _background_tasks(
         ),
         "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
-        "the end": _until_finished(context, run),
+        "the end": _until_finished(context, run, learner),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
     tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
@@ -281,9 +283,15 @@ def _background_tasks(
     return background
 
 
-async def _until_finished(context: NodeContext, run: RunContext) -> None:
+async def _until_finished(context: NodeContext, run: RunContext, learner: Learner) -> None:
+    async def stop_when_free() -> None:
+        if context.lender and context.lender.callers:
+            run.shell.tell("this node stays until it has scored the final model for the first peer")
+            await asyncio.wait(context.lender.callers, timeout=learner.score_deadline.seconds)
+        context.stop.set()
+
     stays = context.options.stays or context.options.attaches  # a script takes the final model
-    leave = None if stays else context.stop.set
+    leave = None if stays else lambda: run.shell.start(stop_when_free(), "last scores")
     say = partial(_say_with_loss, context)
     await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit)
     context.control.note_finished()

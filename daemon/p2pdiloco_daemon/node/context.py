@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,6 +16,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.learner.lending import Lender, lending
 from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.options import NodeOptions
@@ -50,6 +51,8 @@ class NodeContext(PeerContext):
     completions: Completions
     scripts: ScriptListener | None
     """None if this node starts a learner of its own."""
+    lender: Lender | None
+    """None if it does not."""
     stop: asyncio.Event
     """Set when the node is to save and say goodbye, for whatever reason."""
 
@@ -61,6 +64,9 @@ async def node_context(
     async with AsyncExitStack() as stack:
         stop = await stack.enter_async_context(_stopping(control, signalled))
         node_dir = open_directory(options.directory, None)
+        # Early, so that a first peer's scorer frees its memory before this node measures that.
+        opening = nullcontext() if options.attaches else lending(node_dir.directory)
+        lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
@@ -107,6 +113,7 @@ async def node_context(
             served=served,
             completions=completions,
             scripts=scripts,
+            lender=lender,
             stop=stop,
         )
 

@@ -10,14 +10,15 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco_daemon.learner.learner import Snapshot, Weights
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""
 
-HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[float | None]]
-"""Scores anchors, in nats per token; None if this node never can. Raises `Expected` errors."""
+HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[Measured | None]]
+"""Scores anchors; None if this node cannot. Raises `Expected` errors."""
 
 
 class LearnerCommands(Protocol):
@@ -38,7 +39,7 @@ class LearnerCommands(Protocol):
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int: ...
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool: ...
     def blend(self, fragment: int, version: int, change: Vector) -> bool: ...
-    async def score(self, anchors: Sequence[Vector]) -> float | None: ...
+    async def score(self, anchors: Sequence[Vector]) -> Measured | None: ...
 
 
 class Shell(Protocol):

@@ -22,6 +22,7 @@ from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Order
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.shell.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
@@ -192,7 +193,7 @@ class NodeShell:
         elif not self.node.state.settling:
             self.learner.resume()
 
-    async def _score_in_learner(self, anchors: Sequence[Vector]) -> float | None:
+    async def _score_in_learner(self, anchors: Sequence[Vector]) -> Measured | None:
         if self.learner is None:
             raise P2PDilocoError("the learner is not running")
         return await self.learner.score(anchors)

@@ -169,6 +169,11 @@ class Evaluation:
     """(tokens merged, accuracy)."""
     problem: str | None = None
     """Why the model is not being evaluated."""
+    scorer: str | None = None
+    """What the learner on this machine does for the scores, if there is one."""
+    precisions: Sequence[str] = ()
+    """Those in which the curve was scored; points of different ones are not comparable. The last
+    is that of `loss`, `best_loss` and `base_loss`."""
     jump: LossJump | None = None
     comparison: str | None = None
     """The loss before and after training, for people. Like `samples`, only once it has ended."""

@@ -91,10 +91,14 @@ class KeptStates:
                 parts = state_parts(state)
                 head = seal(state.fragment, state.version, packed, parts, state.digest)
                 write_whole(self._path(kept, state.fragment), head, parts)
-            write_whole(folder / _DESCRIPTION, kept.model_dump_json().encode(), ())
+            self.describe(kept)
         except StoreError:
             shutil.rmtree(folder, ignore_errors=True)
             raise
+
+    def describe(self, kept: KeptState) -> None:
+        path = self.folder / str(kept.version) / _DESCRIPTION
+        write_whole(path, kept.model_dump_json().encode(), ())
 
     def keep_only(self, states: Sequence[KeptState]) -> None:
         """Removes all others, and what a crash has left half-written."""

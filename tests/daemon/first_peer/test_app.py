@@ -128,7 +128,7 @@ def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
 
 
 @pytest.mark.exhaustive
-def test_a_first_peer_that_cannot_hold_the_model_says_that_it_does_not_score(
+def test_a_first_peer_that_cannot_hold_the_model_says_who_can_score(
     tmp_path: Path,
 ) -> None:
     footprint = Footprint(
@@ -141,7 +141,7 @@ def test_a_first_peer_that_cannot_hold_the_model_says_that_it_does_not_score(
     manifest = Manifest(task="text", files=(), footprint=footprint, versions={})
     options = options_of(FOLLOWED, tmp_path, manifest)
     (tmp_path / SIGNED_SPEC_FILE).write_bytes(options.signed.pack())
-    said = "keeps the newest model, but no best one: it does not score, since the model needs about"
+    said = "only while a `p2pdiloco join` on this machine scores for it: to score by itself, the mo"
     assert said in welcome_of(options)
 
 

@@ -25,7 +25,8 @@ from p2pdiloco_daemon.first_peer import evaluator as evaluators
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
@@ -36,8 +37,8 @@ SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
 
 
 class InlineDisk:
-    async def run(self, call: Callable[..., None], *args: object) -> None:
-        call(*args)
+    async def run(self, call: Callable[..., object], *args: object) -> object:
+        return call(*args)
 
     def save(self, what: str, call: Callable[..., None], *args: object) -> None:
         call(*args)
@@ -67,6 +68,7 @@ class Run:
         self.members: list[tuple[None, SimpleNamespace]] = []
         self.num_base_scores = 0
         self.fails_at: str | None = None
+        self.precision, self.is_learner_starting = "float32", False
 
     def merge(self, loss: float) -> None:
         version = self.state.version + 1
@@ -85,7 +87,8 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                running = tasks.create_task(evaluator.run(self._score))
+                work = evaluator.run(self._score, lambda: self.is_learner_starting)
+                running = tasks.create_task(work)
                 for loss in losses:
                     if loss is not None:
                         self.merge(loss)
@@ -94,6 +97,9 @@ class Run:
 
         run_virtual(main())
         return evaluator
+
+    def _measured(self, loss: float) -> Measured:
+        return Measured(loss + 2 * (self.precision == "4bit"), precision=self.precision)
 
     async def _score(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
         self.num_scores += 1
@@ -105,8 +111,8 @@ class Run:
         if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
             raise UserError("no memory")
         found = Findings(
-            merged=Measured(float(anchors[0][0])) if anchors else None,
-            base=Measured(BASE_LOSS) if wanted.base else None,
+            merged=self._measured(float(anchors[0][0])) if anchors else None,
+            base=self._measured(BASE_LOSS) if wanted.base else None,
         )
         if self.fails_at == "samples":
             return found._replace(problem="no cache")
@@ -272,6 +278,41 @@ def test_samples_that_fail_lose_no_score_and_are_made_after_a_restart(run: Run, 
     assert status.comparison_problem and evaluator.is_up_to_date and run.num_scores == 2
     run.fails_at = None
     assert run.follow([None]).status().samples == SAMPLES
+
+
+@pytest.mark.parametrize("bytes_per_day", [1, 10**9], ids=["in memory", "on disk"])
+def test_the_best_model_and_the_base_follow_a_change_of_precision(
+    run: Run, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
+) -> None:
+    def merge(loss: float) -> None:
+        run.precision = "4bit" if loss in (3, 2.5) else "float32"
+        Run.merge(run, loss)
+
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_day)
+    monkeypatch.setattr(run, "merge", merge)
+    status = run.follow([3, 4], every_s=700).status()  # 4 is below the 5 that 4 bits made of 3
+    assert (status.best_loss, status.best_tokens, status.base_loss) == (3, 100, BASE_LOSS)
+    run.node.condition = Condition.FINISHED
+    status = run.follow([2.5]).status()
+    assert (status.best_loss, status.best_tokens) == (4.5, 300)
+    assert status.precisions == ["float32", "4bit"]
+    assert status.comparison == "held-out loss in 4bit: 11.0000 before training, 4.5000 after"
+
+
+def test_nothing_is_scored_while_the_owners_learner_starts(run: Run) -> None:
+    run.members, run.is_learner_starting = [(None, SimpleNamespace(step_s=1))], True
+    assert not run.follow([3]).problem and run.num_scores == 0
+
+
+def test_a_learner_that_starts_ends_the_pause_that_another_scorer_has_earned(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def merge(loss: float) -> None:
+        run.is_learner_starting = loss == 3
+        Run.merge(run, loss)
+
+    monkeypatch.setattr(run, "merge", merge)
+    assert run.follow([4, 3, 2], every_s=PAUSE_MIN_S + 2 * SCORE_S).status().loss == 2
 
 
 def test_a_diverged_model_is_not_compared(run: Run) -> None:

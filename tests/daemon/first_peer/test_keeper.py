@@ -1,5 +1,6 @@
 """The first peer keeps its best state and spaced others, and `rollback` names only a whole one."""
 
+import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ import pytest
 from full_disk import FullDisk
 from protocol_builders import make_record
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.protocol.lineage import Chain
@@ -50,21 +52,22 @@ class Run:
         self.storage: Any = SimpleNamespace(
             replica=SimpleNamespace(state=lambda _: self.state, state_bytes=lambda _: 32),
             store=SimpleNamespace(scratch=Scratch(None)),
-            disk=SimpleNamespace(save=lambda _, write: write()),
+            disk=SimpleNamespace(save=lambda _, write: write(), run=asyncio.to_thread),
             put_off={},
             keeps_budget=True,
         )
         node: Any = SimpleNamespace(registers=[FragmentProgress(0, self.chain)], going_back=set())
         self.keeper = Keeper(self.files, node, self.storage)
 
-    def merge(self, *losses: float | None) -> None:
+    def merge(self, *losses: float | None, is_offered: bool = True) -> None:
         for loss in losses:
             version = self.chain.version + 1
             self.state = make_state(0, version, np.full(8, version, np.float32), NO_MOMENTUM)
             self.chain.append(make_record(self.chain.head, state_digest=self.state.digest))
             candidate = self.keeper.candidate()
             assert candidate
-            self.keeper.offer(candidate, loss)
+            if is_offered:
+                self.keeper.offer(candidate, loss)
 
     def kept(self) -> list[str]:
         return sorted(path.name for path in kept_folder(self.files.directory).glob("*"))
@@ -122,6 +125,38 @@ def test_after_a_night_the_best_is_kept_and_others_of_all_ages() -> None:
 )
 def test_kept_states_leave_most_of_the_disk_free(state_gb: float, free_gb: int, num: int) -> None:
     assert num_places(int(state_gb * GB), free_gb * GB) == num
+
+
+@pytest.mark.parametrize(("scores_work", "period_s"), [(False, 60), (True, keeper.UNSCORED_S)])
+def test_states_are_kept_without_scores_and_rollback_takes_them(
+    run: Run, scores_work: bool, period_s: float
+) -> None:
+    async def follow() -> None:
+        keeping = asyncio.create_task(run.keeper.run(lambda: scores_work))
+        await asyncio.sleep(period_s - 1)
+        assert run.kept() == []
+        await asyncio.sleep(2)
+        keeping.cancel()
+
+    run.merge(None, is_offered=False)
+    run_virtual(follow())
+    assert run.say().splitlines()[1].split()[::5] == ["1", "-"]
+    assert "goes back to version 1 " in run.say("--to", "1")
+
+
+def test_a_score_that_comes_late_is_added_to_its_state(run: Run) -> None:
+    run.merge(None)
+    run.keeper.offer(run.keeper.candidate(), 2.0)
+    assert run.say().endswith("2.0000  best\n")
+
+
+def test_after_a_change_of_precision_no_earlier_score_is_left(run: Run) -> None:
+    run.merge(2)
+    best = SimpleNamespace(digests=(run.state.digest,), loss=5.0)
+    run.merge(3)
+    asyncio.run(run.keeper.keep_one_score(best))
+    newer, older = run.say().splitlines()[1:]
+    assert newer.endswith("-") and older.endswith("5.0000  best") and run.keeper.best.loss == 5
 
 
 def test_only_the_best_waits_for_the_budget(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

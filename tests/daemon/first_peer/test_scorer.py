@@ -8,7 +8,8 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco_daemon.first_peer.scorer import Scorer
-from p2pdiloco_daemon.first_peer.scoring import Findings, Measured, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.learner.messages import Measured
 
 URGENT_S, BACKGROUND_S = 10.0, 100.0
 
@@ -36,11 +37,19 @@ def test_checks_go_first_and_the_score_that_gave_way_still_ends(delay_s: float) 
         score = asyncio.create_task(scorer.examine((), Wanted(base=True)))
         await asyncio.sleep(delay_s)
         asked_at = now()
-        assert await scorer.loss(()) == 1.0 and now() - asked_at == pytest.approx(URGENT_S)
-        await scorer.loss(())
+        assert await scorer.measure(()) == Measured(1.0)
+        assert now() - asked_at == pytest.approx(URGENT_S)
+        await scorer.measure(())
         assert score.done() and score.result().base == Measured(2.0)
 
     run_virtual(main())
+
+
+def test_without_room_a_check_gets_no_loss_and_not_twelve_failures() -> None:
+    async def examine(anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+        raise LacksRoom("the model needs 20 GB")
+
+    assert run_virtual(Scorer(examine).measure(())) is None
 
 
 def test_a_score_that_is_cancelled_leaves_no_child() -> None:

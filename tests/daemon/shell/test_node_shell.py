@@ -29,6 +29,7 @@ from p2pdiloco.protocol.lineage import Chain, Contributor, Record
 from p2pdiloco.strategies.quorum.records import line_of
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.shell.node_shell import INBOX_MAX, SENDS_PER_PEER_MAX
 from p2pdiloco_daemon.storage import disk_queue
@@ -147,8 +148,8 @@ def test_a_node_answers_itself_with_its_fallback_until_that_is_dropped(tmp_path:
 
 
 def test_a_score_is_of_the_heads_that_the_core_knows(tmp_path: Path) -> None:
-    async def diverged(anchors: object) -> float:
-        return float("nan")
+    async def diverged(anchors: object) -> Measured:
+        return Measured(float("nan"))
 
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
@@ -162,6 +163,30 @@ def test_a_score_is_of_the_heads_that_the_core_knows(tmp_path: Path) -> None:
         bench.core.state.registers[P].chain.append(history.records[0])
         scored = await bench.told(events.ModelScored)
         assert (scored.loss, scored.digests[P]) == (float("inf"), history.records[0].digest)
+
+    play(tmp_path, scenario)
+
+
+def test_a_check_waits_for_a_slow_score_and_compares_only_in_one_precision(tmp_path: Path) -> None:
+    precisions = ["float32", "4bit", "4bit", "4bit"]
+
+    async def score(anchors: object) -> Measured:
+        await asyncio.sleep(1200)
+        return Measured(2.0, precision=precisions.pop(0))
+
+    async def scenario(bench: Bench) -> None:
+        async def failure(is_on_trial: bool) -> str:
+            bench.core.state.registers[P].checked = object() if is_on_trial else None
+            bench.want(actions.ScoreModel())
+            await asyncio.sleep(1201)
+            return (await bench.told(events.ModelScored)).failure
+
+        hold_genesis(bench)
+        bench.shell.held_out_loss = score
+        assert not await failure(is_on_trial=False)
+        for _ in range(2):
+            assert await failure(True) == "scores in float32 and 4bit cannot be compared"
+        assert not await failure(False) and not await failure(True)
 
     play(tmp_path, scenario)
 

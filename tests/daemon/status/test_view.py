@@ -98,6 +98,7 @@ learning_rates.inner learning_rates.muon learning_rates.outer learning_rates.sou
 members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].words overview
 """
 OVERVIEW_KEYS = """
+evaluation.scorer
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump

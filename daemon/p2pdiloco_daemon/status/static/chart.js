@@ -59,7 +59,7 @@ export const chart = {
     const evaluation = status.overview?.evaluation;
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
-    setText("chart-why", evaluation?.problem || this.words.why);
+    setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     this.training = status.learning ? [] : known(status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const mayStayEmpty = status.run.task === "script" || status.learner?.is_script;
@@ -200,6 +200,11 @@ export const accuracy = lowChart("accuracy", (status) => {
 });
 
 const known = (points) => points.filter(([, value]) => value !== null);
+
+function precisionNote(all = []) {
+  if (all.length > 1) return `Points in ${all.join(" and ")} are not comparable; the figures above are in ${all.at(-1)}.`;
+  return all.length && all[0] !== "float32" ? `Scores are in ${all[0]}.` : "";
+}
 
 function wordsFor(status) {
   const { run, overview, learner } = status;

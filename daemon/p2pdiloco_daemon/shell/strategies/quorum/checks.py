@@ -3,6 +3,7 @@
 import asyncio
 import math
 
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
@@ -10,7 +11,7 @@ from p2pdiloco_daemon.storage.fallback import Held
 from p2pdiloco_daemon.storage.files import logging_store_errors
 
 DEADLINE_S = 600.0
-"""A score takes seconds, but may wait for a step of a large model on a CPU."""
+"""For the model to be whole. Whoever scores it has a deadline that follows its own speed."""
 LOOK_S = 0.05
 
 
@@ -20,16 +21,16 @@ class Checks:
         self._storage = shell.storage
         self._in_order = asyncio.Lock()
         """A drop must not overtake the fallback that it ends."""
+        self._precisions: list[str] = []
+        """Those of the scores since the last one of a model without work on trial."""
 
     async def keep_fallback(self) -> None:
         async with self._in_order:
             try:
-                async with asyncio.timeout(DEADLINE_S):
-                    model = await self._model()
-                await self._storage.disk.run(self._storage.fallback.keep, model)
+                await self._storage.disk.run(self._storage.fallback.keep, await self._model())
             except Expected as error:
                 self._shell.report_damage(error)
-                self._shell.post(events.FallbackKept(_reason_of(error)))
+                self._shell.post(events.FallbackKept(reason_of(error)))
             else:
                 self._shell.post(events.FallbackKept())
 
@@ -39,24 +40,35 @@ class Checks:
                 await self._storage.disk.run(self._storage.fallback.drop)
 
     async def score(self) -> None:
+        if not any(register.checked for register in self._shell.node.state.registers):
+            self._precisions = []
         try:
-            async with asyncio.timeout(DEADLINE_S):
-                model = await self._model()
-                loss = await self._shell.held_out_loss([held.state.anchor for held in model])
+            self._require_one_precision()
+            model = await self._model()
+            measured = await self._shell.held_out_loss([held.state.anchor for held in model])
+            if measured and measured.precision not in self._precisions:
+                self._precisions.append(measured.precision)
+            self._require_one_precision()
         except Expected as error:
-            self._shell.post(events.ModelScored(None, failure=_reason_of(error)))
+            self._shell.post(events.ModelScored(None, failure=reason_of(error)))
             return
+        loss = measured.loss if measured else None
         digests = tuple(records[-1].digest if records else state.digest for state, records in model)
         is_usable = loss is None or math.isfinite(loss)
         self._shell.post(events.ModelScored(loss if is_usable else math.inf, digests))
 
+    def _require_one_precision(self) -> None:
+        if len(self._precisions) > 1:
+            raise P2PDilocoError(f"scores in {' and '.join(self._precisions)} cannot be compared")
+
     async def _model(self) -> list[Held]:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
-        while True:
+        for _ in range(round(DEADLINE_S / LOOK_S)):
             model = [self._held(register) for register in self._shell.node.state.registers]
             if all(model):
                 return [held for held in model if held]
             await asyncio.sleep(LOOK_S)
+        raise P2PDilocoError(f"the model was not ready in {DEADLINE_S:.0f} s")
 
     def _held(self, register: FragmentProgress) -> Held | None:
         state, chain = self._storage.replica.state(register.index), register.chain
@@ -64,8 +76,3 @@ class Checks:
             return None
         is_known = state.digest == (chain.head.state_digest if chain.head else chain.digest)
         return Held(state, tuple(chain.records)) if is_known else None
-
-
-def _reason_of(error: BaseException) -> str:
-    is_late = isinstance(error, TimeoutError)
-    return f"the model was not ready in {DEADLINE_S:.0f} s" if is_late else reason_of(error)

@@ -1,0 +1,37 @@
+"""Has a model answer a few held-out prompts, for its owner to read."""
+
+from contextlib import nullcontext
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from torch.nn.utils import parametrize
+
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.learner.messages import Answers
+from p2pdiloco_daemon.system.memory import free_memory_bytes
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+NUM_PROMPTS, PROMPT_CHARS_MAX = 3, 500
+"""With their answers, they fit a screen."""
+PROMPTS_LOOKED_AT = 32
+"""Enough to find some that differ."""
+ANSWERS_S = 45.0
+"""For all answers of one model, so that the owner waits at most a minute and a half."""
+
+
+def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
+    """Widens a base in 16 bits once and not for each token, if that leaves ample memory."""
+    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
+    prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
+    has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
+    with parametrize.cached() if has_room else nullcontext():
+        return [
+            (_end_of(each.text.strip()), *task.answer(model, each, ANSWERS_S / len(prompts)))
+            for each in prompts
+        ]
+
+
+def _end_of(text: str) -> str:
+    return text if len(text) <= PROMPT_CHARS_MAX else f"... {text[-PROMPT_CHARS_MAX:]}"

@@ -1,0 +1,85 @@
+"""Lends a node's learner to a first peer on the same machine, which then loads no model.
+
+The socket is in the node's directory, and only its user can connect. A caller sends one `Wish`.
+Weights come with it, as the descriptor of a file of float32 values.
+"""
+
+import asyncio
+import mmap
+import os
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from enum import Enum
+from pathlib import Path
+
+import numpy as np
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco_daemon.learner.handshake import Refused
+from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.learner.listener import listening
+from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
+
+SOCKET_OWNER = "scores"
+READY, STARTING = b"1", b"0"
+BEAT_S = 0.5
+WISH_S = 5.0
+"""A caller sends its wish at once."""
+
+
+class Wish(bytes, Enum):
+    WATCH = b"w"
+    """Answered by `READY` or `STARTING` in every beat, until the caller hangs up."""
+    SCORE = b"s"
+    """Answered by `IncomingScored` or `Refused`, like `ANSWERS`."""
+    ANSWERS = b"a"
+
+
+class Lender:
+    def __init__(self) -> None:
+        self.learner: Learner | None = None
+        self.callers: set[asyncio.Task[None]] = set()
+
+    async def run(self, listener: socket.socket) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                self.callers.add(caller := tasks.create_task(self._serve(connection)))
+                caller.add_done_callback(self.callers.discard)
+
+    async def _serve(self, connection: socket.socket) -> None:
+        send = asyncio.get_running_loop().sock_sendall
+        with connection, suppress(OSError):  # the caller has left
+            connection.settimeout(WISH_S)
+            wish, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, 1, 1)
+            connection.setblocking(False)
+            for fd in fds:
+                await send(connection, await self._reply(wish, fd))
+            while wish == Wish.WATCH:
+                await send(connection, READY if self.learner and self.learner.is_up else STARTING)
+                await asyncio.sleep(BEAT_S)
+
+    async def _reply(self, wish: bytes, fd: int) -> bytes:
+        try:
+            if self.learner is None:
+                raise P2PDilocoError("the learner is not running")
+            anchors = mapped_anchors(fd, self.learner.sizes)
+            return pack(await self.learner.examine(anchors, Wish(wish) is Wish.ANSWERS))
+        except (P2PDilocoError, ValueError) as error:
+            return pack(Refused(str(error)))
+        finally:
+            os.close(fd)
+
+
+@asynccontextmanager
+async def lending(directory: Path) -> AsyncIterator[Lender]:
+    async with listening(directory / SOCKET_OWNER, (lender := Lender()).run):
+        yield lender
+
+
+def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
+    """Raises ValueError if the file is too short."""
+    weights = mmap.mmap(fd, 4 * sum(sizes), access=mmap.ACCESS_READ)
+    return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])

@@ -1,0 +1,155 @@
+"""The owner's learner scores while its node runs, and the first peer's child only otherwise."""
+
+import asyncio
+import json
+import socket
+import stat
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace as Stub
+
+import numpy as np
+import pytest
+
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
+from p2pdiloco_daemon.first_peer import own_learner, scoring
+from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
+from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.learner import lending
+from p2pdiloco_daemon.learner.lending import Lender
+from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
+
+pytestmark = pytest.mark.loopback
+
+MODEL, BASE = ([np.zeros(3, np.float32), np.full(2, loss, np.float32)] for loss in (2, 9))
+BY_CHILD = Findings(Measured(1.0))
+
+
+class Machine:
+    """A real socket between stand-ins for learner and child. A model's last value is its loss."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.own = directory, OwnLearner(Stub(), directory, directory, threads=1)
+        self.concluded, self.may_end = asyncio.Event(), asyncio.Event()
+        self.may_end.set()
+        self.num_children = self.num_asked = 0
+
+    async def child(self, *_: object) -> Findings:
+        self.num_children += 1
+        await self.may_end.wait()
+        return BY_CHILD
+
+    async def learner(self, anchors: Sequence[Vector], wants_answers: bool) -> IncomingScored:
+        self.num_asked += 1
+        await self.may_end.wait()
+        loss = float(anchors[1][-1])
+        answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
+        return IncomingScored(loss, True, answers=answers, precision="4bit")
+
+    @asynccontextmanager
+    async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
+        async with lending.lending(self.directory) as lender:
+            lender.learner = Stub(is_up=is_up, sizes=(3, 2), examine=self.learner)
+            wanted = Presence.READY if is_up else Presence.EXPECTED
+            await until(lambda: lender.callers and self.own.presence is wanted)
+            yield lender
+
+
+async def until(holds: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not holds():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+Scene = Callable[[Machine], Awaitable[None]]
+Play = Callable[[Scene], None]
+
+
+@pytest.fixture
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
+    machine = Machine(tmp_path)
+    for name in ("BEAT_S", "LOOK_S", "RETURN_S"):
+        monkeypatch.setattr(own_learner, name, 0.01)
+    monkeypatch.setattr(lending, "BEAT_S", 0.01)
+    monkeypatch.setattr(scoring, "examine", machine.child)
+    monkeypatch.setattr(scoring, "base_anchors", lambda *_: BASE)
+
+    async def main(scene: Scene) -> None:
+        watching = asyncio.create_task(machine.own.watch(machine.concluded, is_expected=False))
+        await scene(machine)
+        watching.cancel()
+
+    return lambda scene: asyncio.run(main(scene))
+
+
+def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        for num_children in (1, 2):
+            assert await machine.own.examine(MODEL, Wanted()) == BY_CHILD
+            async with machine.node():
+                found = await machine.own.examine(MODEL, Wanted(base=True, samples=True))
+            assert (found.merged, found.base) == ((2, None, "4bit"), (9, None, "4bit"))
+            [sample] = found.samples
+            assert (sample.before.text, sample.after.text) == ("9.0", "2.0")
+            assert machine.num_children == num_children
+            await until(lambda: machine.own.presence is Presence.ABSENT)
+
+    play(scene)
+
+
+def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_it(
+    play: Play,
+) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.may_end.clear()
+        last = asyncio.create_task(machine.own.examine(MODEL, Wanted(samples=True)))
+        await until(lambda: machine.num_children)
+        async with machine.node(is_up=False) as lender:
+            await asyncio.wait((last,), timeout=0.2)
+            assert not (last.done() or machine.num_asked)
+            lender.learner.is_up = True
+            await until(lambda: machine.num_asked)
+            machine.may_end.set()
+            assert (await last).merged.loss == 2 and machine.num_children == 1
+
+    play(scene)
+
+
+def test_a_node_that_ends_during_a_score_fails_it_with_the_reason(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.may_end.clear()
+        async with machine.node():
+            score = asyncio.create_task(machine.own.examine(MODEL, Wanted()))
+            await until(lambda: machine.num_asked)
+        with pytest.raises(ConnectionError, match="node ended during the score"):
+            await score
+
+    play(scene)
+
+
+def test_a_node_is_held_until_the_first_peer_has_concluded(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node() as lender:
+            assert (await asyncio.wait(lender.callers, timeout=0.1))[1]
+            machine.concluded.set()
+            await until(lambda: not lender.callers)
+
+    play(scene)
+
+
+def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            [path] = sockets_of(machine.directory / lending.SOCKET_OWNER)
+            assert stat.S_IMODE(path.stat().st_mode) == 0o600
+            for words in (b"", b"s", b"GET / HTTP/1.1\r\n\r\n"):
+                with socket.socket(socket.AF_UNIX) as caller:
+                    caller.connect(str(path))
+                    caller.sendall(words)
+            with pytest.raises(ConnectionError, match="on this machine"):
+                await machine.own.examine(MODEL[:1], Wanted())
+            assert (await machine.own.examine(MODEL, Wanted())).merged.loss == 2
+
+    play(scene)
