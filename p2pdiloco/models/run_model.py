@@ -160,15 +160,14 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
 
 def _delta(layer: Any, adapter: str, rows: slice) -> Tensor:
     """Returns these rows of peft's `get_delta_weight`, which for an embedding takes gigabytes."""
-    product: Tensor
     if adapter in layer.lora_embedding_A:
-        product = layer.lora_embedding_A[adapter].T[rows] @ layer.lora_embedding_B[adapter].T
+        left, right = layer.lora_embedding_A[adapter].T, layer.lora_embedding_B[adapter].T
     elif isinstance(layer.get_base_layer(), torch.nn.Linear):
-        product = layer.lora_B[adapter].weight[rows] @ layer.lora_A[adapter].weight
+        left, right = layer.lora_B[adapter].weight, layer.lora_A[adapter].weight
     else:
-        product = layer.get_delta_weight(adapter)
-        return product[rows]
-    return product.mul_(layer.scaling[adapter])
+        whole: Tensor = layer.get_delta_weight(adapter)
+        return whole[rows]
+    return torch.mm(left[rows], right).mul_(layer.scaling[adapter])
 
 
 def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:

@@ -1,5 +1,6 @@
 """An export holds no base, and is whole or absent whatever stops it."""
 
+import asyncio
 import errno
 import re
 import shlex
@@ -21,6 +22,7 @@ from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco_daemon.cli import train_export
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export import checkpoint
 from p2pdiloco_daemon.system import progress
@@ -144,6 +146,18 @@ def test_the_export_is_whole_before_it_is_scored(
         {p.name: p.read_bytes() for p in each.iterdir()} for each in tmp_path.iterdir()
     )
     assert others == [first, first]
+
+
+@pytest.mark.parametrize(("left", "code"), [("README.md", 0), ("unfinished-export-a", 1)])
+def test_train_has_its_model_if_only_the_score_was_killed(
+    tmp_path: Path, left: str, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    killed = ["sh", "-c", 'touch "$0"; kill -KILL $$', str(tmp_path / left)]
+    monkeypatch.setattr(train_export, "cli_command", lambda *_: killed)
+    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: ([str(tmp_path)], ""))
+    final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
+    asyncio.run(final.write())
+    assert final.exit_code == code
 
 
 def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(

@@ -215,7 +215,7 @@ def _converter_command(arguments: argparse.Namespace, node: Path) -> str:
     )
 
 
-def _command(*steps: Sequence[str | Path]) -> str:
+def _command(*steps: Sequence[object]) -> str:
     return " && ".join(shlex.join(map(str, step)) for step in steps)
 
 
