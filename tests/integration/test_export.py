@@ -202,11 +202,12 @@ def test_the_first_peer_s_last_score_is_taken_only_for_the_same_state(
     first = shutil.copytree(node.directory, tmp_path / "first")
     best_path(first).parent.mkdir(exist_ok=True)
     digests = tuple(state.digest for state in node.states)
-    scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567)
+    scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567, precision="4bit")
     scores = _Scores(newest=scored.model_copy(update=other))
     write_model(best_path(first).with_name("scores.json"), scores)
     exported = export_checkpoint(first, tmp_path / "model", evaluates=False)
-    assert ("123.4567" in exported.held_out) == (not other)
+    taken = "123.4567 nats per token, on a fixed sample, in 4bit"
+    assert exported.held_out == ("not measured" if other else taken)
 
 
 def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> None:

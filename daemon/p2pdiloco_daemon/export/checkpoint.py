@@ -117,6 +117,8 @@ def export_checkpoint(
     if last and not last.is_average and last.digests == exported.digests:
         known = known or last
     held_out = _describe_score(known.loss, known.accuracy) if known else _why_unscored(task)
+    if known and known.precision != "float32":
+        held_out = f"{held_out}, in {known.precision}"
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
