@@ -112,13 +112,7 @@ def export_checkpoint(
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
-    known = exported.scored or describe_best(node_directory, anchors)
-    last = (read_model(node_directory / FOLDER / "scores.json", _Scores) or _Scores()).newest
-    if last and not last.is_average and last.digests == exported.digests:
-        known = known or last
-    held_out = _describe_score(known.loss, known.accuracy) if known else _why_unscored(task)
-    if known and known.precision != "float32":
-        held_out = f"{held_out}, in {known.precision}"
+    held_out = _first_peer_s_score(node_directory, exported, anchors) or _why_unscored(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
@@ -339,6 +333,20 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
             if member.wants_credit and (member.tokens_merged or is_untold) and not member.accusation
         )
     )
+
+
+def _first_peer_s_score(
+    directory: Path, exported: Exported, anchors: Sequence[Vector]
+) -> str | None:
+    """Describes its score of these very weights, if they are its best or its last."""
+    known = exported.scored or describe_best(directory, anchors)
+    last = (read_model(directory / FOLDER / "scores.json", _Scores) or _Scores()).newest
+    if last and not last.is_average and last.digests == exported.digests:
+        known = known or last
+    if known is None:
+        return None
+    words = _describe_score(known.loss, known.accuracy)
+    return words if known.precision == "float32" else f"{words}, in {known.precision}"
 
 
 def _why_unscored(task: Task) -> str | None:
