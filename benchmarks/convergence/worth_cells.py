@@ -73,12 +73,19 @@ are not tuned yet."""
 
 _FOUR, _UNEQUAL = (1.0,) * 4, (1.0, 3 / 50, 1 / 50, 1 / 50)
 _BY_KEY = {"security.by_invite": False}
+_TREND = {
+    "outer.momentum": 0.0,
+    "outer.trend_decay": 0.9,
+    "outer.learning_rate": 0.65,
+    "sync.error_lookahead": 0.5,
+}
 CELLS = {
     "4-at-60": Cell("text", _FOUR, 60, 2),
     "4-at-250": Cell("text", _FOUR, 250, 3),
     "4-at-250-by-key": Cell("text", _FOUR, 250, None, _BY_KEY),
     "4-at-5000": Cell("text", _FOUR, 5000, 3.5),
     "16-at-250": Cell("text", 4 * _FOUR, 250, 6),
+    "16-at-250-trend": Cell("text", 4 * _FOUR, 250, 6, _TREND),
     "16-at-5000": Cell("text", 4 * _FOUR, 5000, 10),
     "64-at-250": Cell("text", 16 * _FOUR, 250, 6),
     "gossip": Cell("text", _FOUR, 250, 2, {"sync.strategy": "gossip"}),
@@ -88,5 +95,5 @@ CELLS = {
     "short": Cell("short text", _FOUR, 250, 1),
     "1m": Cell("text, 1 M", _FOUR, 250, 2.5),
     "vision": Cell("vision", _FOUR, 250, 2.5),
-    "first-peer-at-home": Cell("text", _FOUR, 250, None, first_peer_is_at_home=True),
+    "first-peer-at-home": Cell("text", _FOUR, 250, 3, first_peer_is_at_home=True),
 }

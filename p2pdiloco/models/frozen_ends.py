@@ -68,10 +68,11 @@ class _BlockProduct(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, hidden_h: Tensor, weight_vh: Tensor) -> Tensor:
-        context.blocks = weight_vh.detach().split(max(1, BLOCK_VALUES // weight_vh.shape[1]))
+        context.num_rows = max(1, BLOCK_VALUES // weight_vh.shape[1])
+        context.blocks = torch.split(weight_vh.detach(), context.num_rows)
         return torch.cat([hidden_h @ block.float().T for block in context.blocks], -1)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Any, None]:
-        parts = zip(gradients[0].split(len(context.blocks[0]), -1), context.blocks, strict=True)
+        parts = zip(torch.split(gradients[0], context.num_rows, -1), context.blocks, strict=True)
         return sum(part @ block.float() for part, block in parts), None
