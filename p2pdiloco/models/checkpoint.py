@@ -146,6 +146,8 @@ def load_weights(
         four_bit.unpack(model, dtype)
     if packs and traits.precision == "float32":
         compute_in_float32(model)
+    elif is_packed:
+        four_bit.cast_others(model, dtype)
     trim(model)
     require_whole(model, source, found, warn, new_modules)
     return model.train()

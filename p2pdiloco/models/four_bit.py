@@ -47,6 +47,16 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
             torch._dynamo.config.suppress_errors = True
 
 
+def cast_others(model: PreTrainedModel, dtype: torch.dtype) -> None:
+    """Casts the weights that are not quantized. transformers leaves those of a checkpoint in 4 bits
+    as they are stored, whatever type it is asked for."""
+    exempt = model._get_dtype_plan(dtype)
+    for name, weight in model.named_parameters():
+        if weight.is_floating_point() and not hasattr(weight, "quant_state"):
+            is_exempt = any(part in name for part in exempt)
+            weight.data = weight.data.to(torch.float32 if is_exempt else dtype)
+
+
 def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
     """Dequantizes the model. transformers turns every layer into a Linear, also a Conv1D, whose
     weight is the transpose."""

@@ -15,6 +15,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedMod
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes
+from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
 from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit, stored_precision
@@ -213,6 +214,17 @@ def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> Non
     sharded = NodeOptions(directory=FIRST, listen=("127.0.0.1", 0), device="cpu", is_sharded=True)
     with pytest.raises(UserError, match="--shard cannot split; add --precision bf16"):
         sharded.require_suitable(task.spec)
+
+
+@pytest.mark.parametrize("stored", [torch.bfloat16, torch.float16, torch.float32])
+def test_a_base_in_4_bits_unpacks_to_one_type_whatever_its_other_tensors_have(
+    stored: torch.dtype,
+) -> None:
+    logits = write_in_4_bits(tiny_model().to(stored))
+    for precision in ("float32", "bf16", "fp16"):
+        model = load_checkpoint(str(BASE), precision)
+        assert {each.dtype for each in model.parameters()} == {float_type(precision)}
+        torch.testing.assert_close(probe_logits(model), logits, atol=0.02, rtol=0)
 
 
 def test_the_footprint_of_a_base_in_4_bits_counts_its_values() -> None:
