@@ -62,6 +62,8 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         status = owner.until("both", lambda status: len(others(status)) == 2)
         assert status["run"]["id"] == before["run"]["id"]
         assert {each["invite_name"] for each in status["overview"]["accounts"]} == {"owner", "Anna"}
+        weights = Path(status["directory"]) / "run-files/base/model.safetensors"
+        assert weights.stat().st_nlink == 2, "the owner's node shares the first peer's base"
         assert main(["finish", "--dir", status["directory"]]) == 0
         owner.children()
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()

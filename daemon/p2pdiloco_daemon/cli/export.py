@@ -2,7 +2,6 @@
 
 import argparse
 import shlex
-import shutil
 import sys
 import time
 from collections.abc import Sequence
@@ -29,6 +28,7 @@ from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.save_request import SaveRequest
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 GGUF_TYPES = ("f16", "q8_0")
@@ -269,7 +269,7 @@ def _tell_how_recent(node: Path) -> None:
         return
     age_s = time.time() - max(each.st_mtime for each in saved)
     print(f"this is the model that the node saved last, {UNITS['ago'](max(1, age_s))}")
-    if shutil.disk_usage(node).free < max(each.st_size for each in saved):
+    if free_disk_bytes(node) < max(each.st_size for each in saved):
         print(
             f"warning: the disk of {node} is full, so a node that runs there may hold a newer "
             "model; make room, wait until its page shows no error, and export again",

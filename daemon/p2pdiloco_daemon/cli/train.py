@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.directories import directory_path, node_directory
@@ -155,6 +156,8 @@ def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
     words = [f"--listen={arguments.listen}:0", *["--forget=all"] * ("all" in arguments.forget)]
     if arguments.status_port is not None:  # the usual ports are then somebody else's
         words.append("--port=0")
+    if spec.adapter and spec.manifest and not spec.manifest.hub:  # links in place of a third copy
+        words.append(f"--base={RunFiles.in_directory(arguments.dir.absolute()).base}")
     if spec.task_code:
         words.append(f"--allow-code={spec.code_digest}")
     if spec.data.source == "own":
