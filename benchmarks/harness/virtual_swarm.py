@@ -265,7 +265,7 @@ class VirtualSwarm:
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
         node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
-        if self.network.payload_scale != 1:
+        if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)
         node.state.rng.seed(identity.peer_id)
         rate = member.uplink_mbit_s * 1e6 / 8
