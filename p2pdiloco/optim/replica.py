@@ -61,7 +61,7 @@ BUFFER_NORM_MAX = 1e18
 """Buffers have the scale of the data, which no anchor predicts. Squares must fit float32."""
 
 DENSE_WIRE: WireFormat = "int8"
-"""The codec of a dense last merge, in a sparse run that scales its settings."""
+"""In a sparse run, the codec of a dense last merge, and of rl where the links have room."""
 
 
 class StaleBaseError(P2PDilocoError):
@@ -97,10 +97,12 @@ class Replica:
         is_robust: bool = False,
         autoscales: bool = False,
         trend_decay: float = 0.0,
+        mixes_codecs: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, as of layers that the data does not reach or of rollouts with equal
-        rewards. Without it such a fragment never merges, and the run cannot end."""
+        rewards. Without it such a fragment never merges, and the run cannot end. With
+        `mixes_codecs`, any payload of a sparse run may be dense, and is treated like the others."""
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
@@ -119,6 +121,8 @@ class Replica:
         self._error_decay = error_decay
         self._autoscales = autoscales
         self._trend_decay = trend_decay
+        self.mixes_codecs = mixes_codecs and self.is_sparse
+        self._may_be_dense = autoscales or self.mixes_codecs
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
@@ -145,7 +149,9 @@ class Replica:
         """Buffers travel exactly and merge by plain mean, so a variance stays positive."""
         if self.fragments[fragment].holds_buffers:
             return "float32"
-        return DENSE_WIRE if density == DENSE and self.is_sparse and self._autoscales else self.wire
+        return (
+            DENSE_WIRE if density == DENSE and self.is_sparse and self._may_be_dense else self.wire
+        )
 
     def _wires_of(self, fragment: int) -> tuple[WireFormat, WireFormat]:
         return self.wire_of(fragment), self.wire_of(fragment, DENSE)
@@ -213,9 +219,8 @@ class Replica:
         candidate = self.scratch.collect(measured(parts, lengths), local.size)
         if (factor := self._clip_factor(math.hypot(*lengths), base)) != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
-        density = _clamped(density or self._density)
-        payload = encode_parts(pieces(candidate), local.size, self.wire, density)
-        return SparseGradient(candidate, payload)
+        wire, density = self.wire_of(fragment, density), _clamped(density or self._density)
+        return SparseGradient(candidate, encode_parts(pieces(candidate), local.size, wire, density))
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
@@ -306,7 +311,7 @@ class Replica:
         )
 
     def _merge_density(self, wanted: float | None, num_parts: int) -> float:
-        if wanted == DENSE and self._autoscales:
+        if wanted == DENSE and self._may_be_dense:
             return DENSE
         return _clamped(wanted or merge_density(self._density, num_parts))
 
@@ -356,7 +361,8 @@ class Replica:
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
         if declared_norm is not None and not is_declared_norm(length, declared_norm):
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
-        is_mean = self.fragments[fragment].holds_buffers or delta.is_sparse != self.is_sparse
+        is_last = delta.is_sparse != self.is_sparse and not self.mixes_codecs
+        is_mean = self.fragments[fragment].holds_buffers or is_last
         rate = (self._outer_learning_rate if rate is None else rate) * scaling.outer_factor(members)
         rate = 1.0 if is_mean else rate
         if not self.stores_momentum:
@@ -462,6 +468,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         is_robust=spec.security.robust,
         autoscales=spec.autoscales,
         trend_decay=spec.outer.trend_decay,
+        mixes_codecs=spec.traits.rolls_out and spec.plans_rounds,
     )
 
 

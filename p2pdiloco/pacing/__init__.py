@@ -9,6 +9,7 @@ gossip       Chooses gossip's period and density from measured links and step ti
 link_budget  Fills the uplinks with rounds, in a run that scales its settings.
 pacer        Decides from load, latency model and policy whether a sync is safe now.
 policies     Policies that choose the moment of a sync within its window.
+rollouts     Plans the rounds of an rl run, whose learners wait for each merge.
 scaling      Scales batch, learning rates and outer step with period and swarm size.
 schedule     The schedule of rounds: when one is due, may be put off, and may wait.
 """

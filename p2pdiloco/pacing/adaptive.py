@@ -125,6 +125,8 @@ class RoundPlan:
     """The steps that a learner at the pace takes at once."""
     dense_s: float = 0.0
     """The time that the slowest member needs to upload the model at a byte per value."""
+    wait_s: float = 0.0
+    """The time of a round's uploads, where learners wait for them."""
 
     @property
     def period_s(self) -> float:
@@ -214,11 +216,11 @@ def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: 
         batch_factor=own,
         rate_factor=scaling.rate_factor(own, scale.effective_members, run_steps),
         lead_steps=batch_factor(plan.pace_s),
-        dense_s=payloads.num_values / _slowest_awaited(measured),
+        dense_s=payloads.num_values / slowest_awaited(measured),
     )
 
 
-def _slowest_awaited(measured: Measurements) -> float:
+def slowest_awaited(measured: Measurements) -> float:
     """One member's claim of a slow uplink must not put off the end of the run for a day."""
     if not measured.uplinks:
         return UPLINK_ASSUMED
@@ -281,7 +283,7 @@ def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[t
 
 def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
     """A member cannot thin a dense payload, so the slowest uplink counts."""
-    uplink, size = _slowest_awaited(measured), payloads.dense_bytes
+    uplink, size = slowest_awaited(measured), payloads.dense_bytes
     period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
     return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
 DENSE = 1.0
-"""As the density of a last merge: the plain mean of the learners, in a dense codec."""
+"""All values, in a dense codec. A last merge is then the plain mean of the learners."""
 WIDENING_MAX = 4.0
 """A merge carries at most this many times the values of a contribution, in a swarm of any size."""
 LINK_SHARE = 0.8

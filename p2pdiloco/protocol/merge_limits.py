@@ -98,13 +98,17 @@ def next_norm_limit(norm: float, limit: float) -> float:
     return min(max(wanted, NORM_LIMIT_MIN), NORM_LIMIT_MAX) if wanted else 0.0
 
 
-def norm_limit_after(parent: Record | None, density: float | None = None) -> float:
-    """The limit of a merge of this density. A dense one does not pass its headroom on."""
+def norm_limit_after(
+    parent: Record | None, density: float | None = None, is_final: bool = True
+) -> float:
+    """The limit of a merge of this density. A dense last one does not pass its headroom on."""
     if parent is None:
         return 0.0
-    before = parent.norm_limit / (NORM_HEADROOM_DENSE if parent.density == DENSE else 1.0)
+    had_room = parent.density == DENSE and parent.is_final
+    before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
     limit = next_norm_limit(parent.norm, before)
-    return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if density == DENSE else limit
+    has_room = density == DENSE and is_final
+    return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
 
 
 def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
@@ -126,9 +130,10 @@ def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | 
 
 def check_successor(parent: Record | None, record: Record, config: NodeConfig) -> None:
     """Raises PeerError unless the record keeps the limits that follow from its parent."""
-    if record.density == DENSE and not (config.autoscales and record.is_final):
+    may_be_dense = config.adaptive if config.rolls_out else config.autoscales and record.is_final
+    if record.density == DENSE and not may_be_dense:
         raise PeerError(f"{describe(record)} is dense, and no last merge")
-    if record.norm_limit != norm_limit_after(parent, record.density):
+    if record.norm_limit != norm_limit_after(parent, record.density, record.is_final):
         raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
     steps = counted_steps(record.contributors, config, bool(record.groups))
     limit = steps_limit(parent, record.contributors, config, bool(record.groups))

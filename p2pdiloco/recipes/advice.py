@@ -132,9 +132,7 @@ def _idle_warning(draft: RunSpec) -> str | None:
         return (
             "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
         )
-    if draft.sync.rules != "0.3" and not (
-        draft.overlaps_merges and with_defaults(draft).sync.adaptive
-    ):
+    if draft.sync.rules != "0.3" and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None
 

@@ -19,8 +19,10 @@ def recipe_for(draft: RunSpec) -> Recipe:
     """Chooses by defaults, model, adapter, task, rl, sync.strategy and sync.pacing, and by no other
     key."""
     recipe = _recipe_of_0_3(draft)
-    if draft.defaults in (None, "0.3") or not draft.overlaps_merges:
+    if draft.defaults in (None, "0.3") or draft.sync.strategy != "quorum":
         return recipe
+    if draft.rl:
+        return recipe | planned_rl(draft.model.checkpoint is not None)
     is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
     return recipe | {"sync.rules": "0.4"} | (scaled_adapter() if is_scaled_adapter else {})
 
@@ -170,6 +172,13 @@ def rl_fine_tuning(has_adapter: bool) -> Recipe:
         "sync.overlap_steps": 1,
         "sync.merge": "mean",
     }
+
+
+def planned_rl(is_pretrained: bool) -> Recipe:
+    """Since 0.4, the rounds follow the links, and a pretrained model's payloads are thinned where
+    they must be. The rest is kept whole, but out of the learner, which so stays on policy."""
+    thinned = {"sync.wire": "sparse", "sync.error_decay": 1.0} if is_pretrained else {}
+    return {"sync.adaptive": True, "sync.rules": "0.4"} | thinned
 
 
 def script() -> Recipe:

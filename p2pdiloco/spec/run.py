@@ -252,6 +252,12 @@ class RunSpec(Section):
         return self.sync.strategy == "quorum" and not self.traits.rolls_out
 
     @property
+    def plans_rounds(self) -> bool:
+        """Whether the rounds of a quorum follow the links. In rl they do since the rules of 0.4."""
+        is_new_rl = self.traits.rolls_out and self.sync.rules != "0.3"
+        return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
+
+    @property
     def step_tokens_max(self) -> int:
         """The most tokens that one inner step of an honest learner has."""
         rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.batch_size

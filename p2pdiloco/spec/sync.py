@@ -22,8 +22,9 @@ class SyncSpec(Section):
     gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
     `diloco`: the baseline, in which all learners block and merge at once."""
     adaptive: bool = added(False)
-    """Except in rl and diloco: H, tau, the grace window and the density follow the measured links
-    and step times. inner_steps and overlap_steps are then minimums."""
+    """Except in diloco: H, tau, the grace window and the density follow the measured links and step
+    times. inner_steps and overlap_steps are then minimums. In rl it needs the rules "0.4", keeps H,
+    and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
     """For quorum with adaptive: the release whose rules time the rounds.
     With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner."""

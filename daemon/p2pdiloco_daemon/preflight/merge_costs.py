@@ -7,9 +7,11 @@ from pydantic import BaseModel
 
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import DENSE_WIRE
 from p2pdiloco.pacing.adaptive import Measurements, RoundPlan, Scale, plan_rounds
 from p2pdiloco.pacing.gossip import DENSITY_USUAL, plan_mixes
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.pacing.rollouts import plan_waits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import follows_links, mix_sizes
 from p2pdiloco.strategies.settings import payloads_of, sync_times_of
@@ -37,7 +39,7 @@ class MergeCost(BaseModel):
 
 def adapts(spec: RunSpec) -> bool:
     """Returns whether `sync.adaptive` is set and has an effect."""
-    return (spec.sync.adaptive and spec.overlaps_merges) or follows_links(spec)
+    return spec.plans_rounds or follows_links(spec)
 
 
 def merge_costs(
@@ -58,7 +60,7 @@ def relayed_cost(spec: RunSpec, step_s: float, run_s: float) -> MergeCost:
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:
     density = density or spec.sync.density
     payload_bytes = _payload_bytes(spec, density)
-    merge_bytes = _payload_bytes(spec, merge_density(density, MEMBERS))
+    merge_bytes = _payload_bytes(spec, max(density, merge_density(density, MEMBERS)))
     merge_s = 8 * (payload_bytes + (MEMBERS - 1) * merge_bytes) / (mbit * 1e6)
     return MergeCost(
         uplink_mbit=mbit,
@@ -115,8 +117,12 @@ def plan_for(
         sync_s=sync_s,
         scale=scale if spec.autoscales else None,
     )
-    return plan_rounds(sync_times_of(spec), payloads_of(spec), measured)
+    times, payloads = sync_times_of(spec), payloads_of(spec)
+    if spec.traits.rolls_out:  # The rollouts are not timed, and would make room for more.
+        return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))
+    return plan_rounds(times, payloads, measured)
 
 
 def _payload_bytes(spec: RunSpec, density: float) -> int:
-    return sum(expected_bytes(p.size, spec.sync.wire, density) for p in fragments_of(spec))
+    wire = DENSE_WIRE if density == DENSE else spec.sync.wire
+    return sum(expected_bytes(p.size, wire, density) for p in fragments_of(spec))

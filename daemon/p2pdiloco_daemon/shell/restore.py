@@ -94,7 +94,7 @@ def restore_node(
         blocks=spec.sync.strategy == "diloco",
         rolls_out=spec.traits.rolls_out,
         protocol_version=spec.protocol_version,
-        adaptive=payloads_of(spec) if spec.overlaps_merges and spec.sync.adaptive else None,
+        adaptive=payloads_of(spec) if spec.plans_rounds else None,
         keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,
         is_observer=is_observer,

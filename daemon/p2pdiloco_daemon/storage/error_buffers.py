@@ -12,11 +12,12 @@ from typing import TypeAlias
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.compress.codec import EncodedVector, wire_among
 from p2pdiloco.compress.error_feedback import error_after
+from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Buffer, pieces
-from p2pdiloco.optim.replica import SparseGradient
+from p2pdiloco.optim.replica import DENSE_WIRE, SparseGradient
 from p2pdiloco.protocol.ids import RoundId
 
 OFFERS_KEPT = 2
@@ -41,8 +42,10 @@ class Remainder:
     def __iter__(self) -> Iterator[Vector]:
         """Yields the codec's pieces. This belongs in the worker thread."""
         candidate = self.offer.candidate
-        sent = EncodedVector(self.offer.payload, candidate.size, "sparse").pieces()
-        merged = EncodedVector(self.merge, candidate.size, "sparse").pieces()
+        sent, merged = (
+            EncodedVector(each, candidate.size, _wire_of(each)).pieces()
+            for each in (self.offer.payload, self.merge)
+        )
         for each in zip(pieces(candidate), sent, merged, strict=True):
             yield error_after(*each)
 
@@ -90,4 +93,10 @@ class ErrorBuffer:
         if not tokens:
             return ErrorBuffer(self.error, self.lookahead)
         offer = self._offers.get((round_id, tokens))
-        return ErrorBuffer(Remainder(offer, merge) if offer else None, lookahead)
+        if offer is None or "sparse" not in (_wire_of(offer.payload), _wire_of(merge)):
+            return ErrorBuffer(None, lookahead)  # Mere rounding would make a zero step look real.
+        return ErrorBuffer(Remainder(offer, merge), lookahead)
+
+
+def _wire_of(payload: Buffer) -> WireFormat:
+    return wire_among(payload, ("sparse", DENSE_WIRE))

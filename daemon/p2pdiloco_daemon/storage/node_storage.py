@@ -158,7 +158,7 @@ class NodeStorage:
         """Encodes anchor - local; returns the number of bytes. Replaces an older contribution.
         A sparse one includes the error buffer, and has the spec's density by default."""
         p, base = round_id.fragment, round_id.version - 1
-        if self.replica.wire_of(p, density) == "sparse":
+        if self.replica.wire_of(p, density) == "sparse" or self.replica.mixes_codecs:
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
             payload = await self.compute(
@@ -332,7 +332,8 @@ class NodeStorage:
     def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:
         p = record.fragment
         self.replica.put(state)
-        if wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse")) == "sparse":
+        wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
+        if wire == "sparse" or self.replica.mixes_codecs:
             tokens, share = (
                 record.tokens_of(self.me),
                 self.replica.lookahead_after(record.contributors),

@@ -70,6 +70,9 @@ def _time_invitation(node: QuorumState, register: QuorumRegister, message: Round
     """Times a sync from its last opening, since failed rounds measure an outage."""
     if register.invited_to[0] != message.round.version:
         node.launch_seen_at = node.now
+        if node.config.rolls_out and register.installed == register.version:
+            node.work_s = node.now - register.installed_at
+            node.replan()
     if register.invited_to != (invited_to := (message.round.version, message.opening)):
         register.invited_to, register.invited_at = invited_to, node.now
 

@@ -44,6 +44,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         if most is not None and most < claimed - discounted:
             discounted = claimed - most
             reason = f"{discounted} tokens beyond its witnessed speed do not count; {reason}"
+    norm_limit = norm_limit_after(chain.head, round_.density, round_.is_final)
     record = Record(
         run_id=config.run_id,
         fragment=round_.id.fragment,
@@ -65,7 +66,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         is_final=round_.is_final,
         density=float(round_.density or 0) if is_robust else 0.0,
         norm=float(merged.norm) if is_robust else 0.0,
-        norm_limit=norm_limit_after(chain.head, round_.density) if is_robust else 0.0,
+        norm_limit=norm_limit if is_robust else 0.0,
         discounted=discounted,
         bystander=bystander,
     )

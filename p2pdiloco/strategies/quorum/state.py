@@ -8,6 +8,7 @@ from itertools import product
 
 from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.pacing.rollouts import plan_waits
 from p2pdiloco.protocol import witnesses
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -75,6 +76,8 @@ class QuorumState(CoreState):
     speeds: Speeds = field(default_factory=Speeds)
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
+    work_s: float = 0.0
+    """In an rl run: the time from our receipt of a version until its round opened, last time."""
 
     def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
         """What the contributors attest in a round that `leader` has opened on `parent`."""
@@ -110,7 +113,10 @@ class QuorumState(CoreState):
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
             scale=self._scale(heard) if self.config.autoscales else None,
         )
-        if measured.steps_s:
+        if self.config.rolls_out:
+            times, num_members = self.config.times, len(heard) + self.ready
+            self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
+        elif measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
 
     def believed(self, ready: Heard) -> Heard:
@@ -141,7 +147,7 @@ class QuorumState(CoreState):
         payloads = self.config.adaptive
         if not payloads or not (planned := (self.plan or payloads).density):
             return None
-        if is_dense:
+        if is_dense or planned == DENSE:
             return DENSE
         return merge_density(payloads.density_of(fragment, planned), num_members)
 
@@ -188,7 +194,7 @@ class QuorumState(CoreState):
     @property
     def is_slow(self) -> bool:
         """Whether rounds take this learner's last snapshot instead of waiting for its next."""
-        if self.plan is None or self.is_ending:
+        if self.plan is None or self.is_ending or self.config.rolls_out:
             return False
         update_s = self.steering.batch_factor * self.step_s
         is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * update_s)
@@ -369,7 +375,7 @@ class QuorumState(CoreState):
         keys, ready = ready, self.believed(ready)
         if self._is_due_for_end(register, ready):
             return True
-        if self.plan and not self.config.times.slack_steps:
+        if self.plan and not (self.config.times.slack_steps or self.config.rolls_out):
             paces = [(steps, step_s) for steps, _, step_s in self._learners(register, ready)]
             return self.plan.is_due(register.index, register.version, paces)
         learners, times = self.learners(register, ready), self.config.times

@@ -223,7 +223,11 @@ class QuorumStrategy(Strategy):
             )
         leads = self.synchronizer_of(state.registers[0])[0] == state.me
         role = "is the synchronizer" if leads else "contributes its progress"
-        if state.config.adaptive and (owned := self.synchronizer.owned):
+        if (
+            state.config.adaptive
+            and not state.config.rolls_out
+            and (owned := self.synchronizer.owned)
+        ):
             role = f"is the synchronizer of {len(owned)} of {len(state.registers)} fragments"
         return f"Training with {peers}; this node {activity} and {role}."
 

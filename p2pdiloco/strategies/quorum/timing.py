@@ -17,6 +17,8 @@ INVITED_FROM = 4
 last. Their order is random, and their heads are current."""
 GROUP_PATIENCE = 3
 """Aggregators get this many times as long as members, because each runs a whole round."""
+WAIT_PATIENCE = 3
+"""The uploads for which learners wait may take this many times as long as planned."""
 PULL_BYTES_PER_S_MIN = 64e3
 """An adaptive round waits for payloads of the usual size at this rate, half a Mbit/s."""
 
@@ -74,6 +76,7 @@ class AdaptiveTiming(FixedTiming):
         """Grows with the swarm, since some of many members always plan too short a period."""
         node = self.node
         timeout_s = max(super().stall_timeout_s(), IMPATIENT_MIN_S * node.membership.slowness)
+        timeout_s += WAIT_PATIENCE * node.plan.wait_s if node.plan else 0.0
         return timeout_s + (0.0 if node.syncs_s else FIRST_SYNC_S) + node.last_merge_s
 
     def is_in_round(self, register: QuorumRegister) -> bool:
