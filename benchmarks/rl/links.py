@@ -69,8 +69,7 @@ class Workload:
 ARMS = {
     "a minute of rollouts for four": Workload(),
     "the same, with the settings of 0.3": Workload(defaults="0.3"),
-    "the same, with dense payloads": Workload(sync={"wire": "int8"}),
-    "the same, on 1 Gbit/s": Workload(uplink_mbit_s=1000.0),
+    "the same, on 100 Mbit/s": Workload(uplink_mbit_s=100.0),
     "a minute of rollouts for one": Workload(rollouts_s=60.0),
 }
 

@@ -82,6 +82,8 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
             'the outer step for "mean"; set sync.merge = "mean" or inner.autoscale = false'
         )
     is_sparse = sync.wire == "sparse"
+    if spec.traits.rolls_out and spec.plans_rounds and sync.merge == "mean":
+        return None
     if spec.autoscales or follows_links(spec) or is_sparse == (sync.merge == "senders"):
         return None
     return (

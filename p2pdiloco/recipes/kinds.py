@@ -177,8 +177,9 @@ def rl_fine_tuning(has_adapter: bool) -> Recipe:
 def planned_rl(is_pretrained: bool) -> Recipe:
     """Since 0.4, the rounds follow the links, and a pretrained model's payloads are thinned where
     they must be. The rest is kept whole, but out of the learner, which so stays on policy."""
-    thinned = {"sync.wire": "sparse", "sync.error_decay": 1.0} if is_pretrained else {}
-    return {"sync.adaptive": True, "sync.rules": "0.4"} | thinned
+    planned: Recipe = {"sync.adaptive": True, "sync.rules": "0.4"}
+    thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
+    return planned | thinned if is_pretrained else planned
 
 
 def script() -> Recipe:
