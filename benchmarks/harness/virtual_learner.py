@@ -215,7 +215,9 @@ class VirtualLearner:
     def _answer_snapshots(self) -> None:
         for p, (request_id, base_version, hold) in sorted(self.requests.items()):
             version = self._versions.get(p, -1)
-            if version == base_version and self.trainer.steps[p]:
+            if version == base_version and self.trainer.steps[p] and not self.trainer.tokens[p]:
+                self._on_event(learners.SnapshotRefused(request_id, p, "nothing to learn from"))
+            elif version == base_version and self.trainer.steps[p]:
                 self._held |= {p} if hold else set()
                 self._on_event(self._snapshot(request_id, p))
             elif version > base_version or self._rests():

@@ -96,9 +96,9 @@ class PacedLearner(VirtualLearner):
         super().__init__(self._trainer, 0.0, on_event)
 
     def learn(self, _step: int, episodes: Sequence[bytes]) -> bool:
-        if num := len(episodes) // self._inner_steps:
-            self._trainer.parts += [num] * self._inner_steps
-            self.step_s = LEARN_S * num
+        num = len(episodes) // self._inner_steps
+        self._trainer.parts += [num] * self._inner_steps
+        self.step_s = LEARN_S * max(1, num)
         self._commanded.set()
         return True
 

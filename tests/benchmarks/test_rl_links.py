@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.rl.links import GOAL, Workload, measure
+from p2pdiloco.strategies.quorum.round import GATHER_MIN_S
 
 SHORT = Workload(rollouts_s=8.0, num_groups=2, steps=(0, 3))
 
@@ -25,6 +26,11 @@ def test_every_round_merges_every_member(
 ) -> None:
     found = measure(workload, 2, tmp_path)
     assert found["members"] == 2 and (found["merge_density"] == 1) == is_dense
+
+
+def test_no_round_waits_for_a_member_whose_share_is_empty(tmp_path: Path) -> None:
+    found = measure(replace(SHORT, num_groups=1, num_values=1e5, steps=(1, 4)), 2, tmp_path)
+    assert found["members"] == 1 and found["step_s"] < GATHER_MIN_S / 2
 
 
 @pytest.mark.exhaustive

@@ -143,9 +143,12 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
 def decline(
     node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str, parent: str = ""
 ) -> None:
-    """A slow member whose step is under way witnesses a round on `parent` all the same."""
+    """A slow member whose step is under way witnesses a round on `parent` all the same, and so
+    does one whose share of rollouts was empty."""
     register, witness = node.registers[round_id.fragment], None
     is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.stands_still
+    if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
+        is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent and not register.is_on_trial
     if node.config.by_invite and is_at_work and is_on_head:
         subject = node.subject(register.index, parent, synchronizer)
