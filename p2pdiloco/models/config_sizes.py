@@ -19,6 +19,13 @@ class ConfigSizes:
     """The positions of an image in a vision transformer."""
     has_own_head: bool = False
     """Whether the head is not tied to the embedding."""
+    reads_weights: bool = False
+    """Whether the model's code multiplies by a linear layer's weight itself, as Mamba's does."""
+
+    @property
+    def num_end_values(self) -> int:
+        """The size of embedding and head together."""
+        return (2 if self.has_own_head else 1) * self.vocabulary_size * self.width
 
 
 def config_sizes(spec: RunSpec) -> ConfigSizes:
@@ -40,4 +47,5 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         head_size=size("head_dim") or width // max(1, num_heads),
         num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
         has_own_head=(table | sizes).get("tie_word_embeddings") is False,
+        reads_weights=sizes.get("model_type") in ("mamba", "falcon_mamba", "jamba", "zamba"),
     )

@@ -144,7 +144,8 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
         return [wanted.precision or "float32"]
     if spec.footprint and spec.footprint.base_is_4bit:
         return ["4bit"]
-    if wanted.may_quantize and spec.footprint and spec.traits.has_sequences and not spec.rl:
+    is_suitable = spec.traits.has_sequences and not (spec.rl or config_sizes(spec).reads_weights)
+    if wanted.may_quantize and spec.footprint and is_suitable:
         half, packed = (learner_bytes(spec, Fit(p, 1, True), traits) for p in (traits.half, "4bit"))
         if packed < USABLE_SHARE * half:
             return [traits.half, "4bit"]
@@ -182,9 +183,8 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
     if (footprint := spec.footprint) is None:
         return 0
     quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    others, sizes = footprint.num_frozen_parameters - quantized, config_sizes(spec)
-    ends = (2 if sizes.has_own_head else 1) * sizes.vocabulary_size * sizes.width
-    halves = min(others, ends) if precision == "4bit" else 0
+    others = footprint.num_frozen_parameters - quantized
+    halves = min(others, config_sizes(spec).num_end_values) if precision == "4bit" else 0
     if product_type(precision, traits) in HALVES:
         halves = others
     return 4 * others - 2 * halves + int(quantized * NF4_BYTES_PER_PARAMETER)

@@ -40,13 +40,18 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
         if memory.free_bytes < LEARNER_FIXED_BYTES:
             return Finding("memory", Level.WARNING, text, f"{more}, or the learner may be killed")
         return Finding("memory", Level.OK, text)
+    if needs:
+        on_card = memory.free_device_bytes
+        needs = (
+            needs.given(host_bytes=memory.free_bytes) if on_card is None else needs.given(on_card)
+        )
     on_host, on_gpu = (needs.host_bytes, needs.gpu_bytes) if needs else (LEAST_BYTES, 0)
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
-    text += ", with the base in 4 bits" if needs and needs.quantizes else ""
+    text += ", with the base in 4 bits" if needs and needs.unquantized else ""
     if memory.free_device_bytes is not None and on_gpu > memory.free_device_bytes:
         advice = "close other programs that use the GPU, or join with --device cpu"
-        if needs and needs.quantizes:  # a CPU would take many minutes for each step
+        if needs and needs.unquantized:  # a CPU would take many minutes for each step
             advice = "close other programs that use the GPU, or join from a larger machine"
         return Finding("memory", Level.PROBLEM, text, advice)
     if on_host > memory.free_bytes:

@@ -245,8 +245,8 @@ def _require_space(folder: Path, directory: Path, needed: int) -> None:
     if (free := free_disk_bytes(folder)) < needed:
         raise UserError(
             f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
-            f"free; {advice_for_space()}, or choose another place or a smaller form: --dtype bf16, "
-            "--gguf q8_0 or --adapter"
+            f"free; {advice_for_space()}, or choose another place. The smallest forms are "
+            "--adapter, --gguf q8_0 and --dtype bf16, in this order"
         )
 
 

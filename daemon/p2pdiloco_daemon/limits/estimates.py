@@ -87,8 +87,14 @@ class MemoryEstimate:
     num_ranks_on_host: int
     worker_bytes: int = 0
     """On the first device, for a rollout worker there."""
-    quantizes: bool = False
-    """Whether these figures need the base in 4 bits."""
+    unquantized: "MemoryEstimate | None" = None
+    """The same in 16 bits, if these figures are those of the node's fallback to 4."""
+
+    def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
+        """Returns the figures that hold with so much free memory."""
+        plain = self.unquantized or self
+        share = max(plain.gpu_bytes / max(1, gpu_bytes), plain.host_bytes / max(1, host_bytes))
+        return plain if share <= USABLE_SHARE else self
 
     @property
     def host_bytes(self) -> int:
@@ -169,7 +175,10 @@ def estimate_memory(
         else:
             other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
     num_on_host = len(devices) if traits.shares_host_memory else 0
-    return MemoryEstimate(rank, other, num_on_host, beside, fit.precision == "4bit")
+    plain, unquantized = preferences.model_copy(update={"may_quantize": False}), None
+    if smallest_fit(spec, plain, traits) != fit:
+        unquantized = estimate_memory(spec, devices, plain, is_sharded, worker)
+    return MemoryEstimate(rank, other, num_on_host, beside, unquantized)
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:

@@ -5,6 +5,7 @@ Each check raises UserError with both figures.
 
 import asyncio
 import logging
+import math
 import sys
 from dataclasses import replace
 from importlib.util import find_spec
@@ -79,13 +80,15 @@ def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
 
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
-    needs, advice = memory_to_admit(spec, options), _advice(spec, options)
-    whole, how = memory_to_join(spec, options), " with the base in 4 bits" * needs.quantizes
-    for gpu in (each for each in _devices(options) if not best_traits(each).shares_host_memory):
-        free = await free_gpu_bytes(gpu)
-        logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, free, advice))
-        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, free)
+    gpus = (each for each in _devices(options) if not best_traits(each).shares_host_memory)
+    cards = {gpu: await free_gpu_bytes(gpu) for gpu in gpus}
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
+    room = min(cards.values(), default=math.inf), math.inf if cards else free
+    needs, whole = (each(spec, options).given(*room) for each in (memory_to_admit, memory_to_join))
+    advice, how = _advice(spec, options), " with the base in 4 bits" if needs.unquantized else ""
+    for gpu, on_gpu in cards.items():
+        logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu, advice))
+        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
     logger.info("%s", _require_host_memory(needs.host_bytes, free, advice, how))
     _warn_of_worker("memory", whole.host_bytes, free)
     if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):

@@ -84,7 +84,9 @@ def plan_learner(
         return plan_fit(spec, left, preferences, num_failures)
 
     fastest = plan_fit(spec, replace(device, free_bytes=sys.maxsize), wanted).precision
-    precision = beside(fastest, wanted).precision
+    precision = beside(fastest, wanted.model_copy(update={"may_quantize": False})).precision
+    if beside(precision, wanted).precision == "4bit":  # not even beside a worker in 16 bits
+        precision = "4bit"
     return beside(precision, wanted.model_copy(update={"precision": precision}))
 
 
@@ -98,6 +100,8 @@ def worker_bytes(
     is_mapped = is_cpu and backend == TORCH and precision == stored_precision(spec) == "bf16"
     if not is_mapped:
         weights += frozen_bytes(spec, precision, traits)
+    if precision == "4bit" and traits.precision == "float32":  # it widens embedding and head
+        weights += 2 * sizes.num_end_values
     if spec.rolls_out_exactly:  # The tie-breaker has the head in float64, and needs our own model.
         weights += 8 * sizes.vocabulary_size * sizes.width + (0 if backend == TORCH else weights)
     logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)

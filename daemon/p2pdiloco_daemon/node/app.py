@@ -101,7 +101,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
                 require_attachable(signed.spec, options)
-                if await control.allows_memory(memory_to_admit(signed.spec, options).host_bytes):
+                needs = memory_to_admit(signed.spec, options)
+                if await control.allows_memory(min(needs.host_bytes, needs.given().host_bytes)):
                     await require_resources_to_join(signed.spec, options)
                     await _train(context, signed)
     return control.comes_back and not signalled.is_set()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pdiloco.models.devices import AMPERE
+from p2pdiloco.models.devices import AMPERE, MPS
 from p2pdiloco.models.fit import Device, Preferences, plan_fit
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.recipes.drafts import for_rl
@@ -15,7 +15,9 @@ from p2pdiloco.spec import (
     RunSpec,
     TensorLayout,
 )
+from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.estimates import estimate_memory
+from p2pdiloco_daemon.limits.worker_needs import plan_learner
 from p2pdiloco_daemon.preflight.machines import who_can_join
 
 GB = 10**9
@@ -78,3 +80,22 @@ def test_a_node_that_must_not_quantize_is_told_what_16_bits_take(
     card = Device(11 * GB, "bf16", traits=AMPERE)
     assert plan_fit(llama(draft), card, wanted, num_failures=9).precision == "bf16"
     assert estimate_memory(llama(draft), ["cuda"], wanted, False).gpu_bytes > 16 * GB
+
+
+def test_a_card_with_room_for_16_bits_is_admitted_by_their_figures() -> None:
+    needs = estimate_memory(llama(), ["cuda"], Preferences(), False)
+    assert needs.given(11 * GB) is needs
+    assert needs.given(24 * GB).host_bytes < needs.host_bytes - GB
+
+
+@pytest.mark.parametrize(("free_gb", "precision"), [(20, "4bit"), (50, "bf16"), (99, "float32")])
+def test_a_node_that_also_generates_quantizes_last(free_gb: int, precision: str) -> None:
+    mac = Device(free_gb * GB, traits=MPS)
+    assert plan_learner(llama(), mac, Preferences(), TORCH).precision == precision
+
+
+def test_a_model_that_reads_its_own_weights_is_not_quantized() -> None:
+    genesis = (run := llama()).genesis
+    config = genesis.config | {"model_type": "falcon_mamba"}
+    mamba = run.model_copy(update={"genesis": genesis.model_copy(update={"config": config})})
+    assert who_can_join(mamba, GB)[0].precision is None
