@@ -4,7 +4,8 @@
 
 Two members teach SmolLM2-135M-Instruct the workload of `benchmarks.finetuning.worth`, with the
 defaults, on the virtual clock. The final adapter is scored on the unquantized base, as an export
-has it. An arm names the precisions of the two.
+has it. An arm says how many of the two hold the base in 4 bits. If both do, it is also scored on
+that base, as it would be in a run that fixed 4 bits for all.
 """
 
 import argparse
@@ -32,10 +33,12 @@ ARMS: dict[str, tuple[Precision, ...]] = {
 def report(found: dict[str, dict[str, float]]) -> str:
     usual = found.get("none", {}).get("loss")
     rows = [
-        [arm, run["loss"], f"{run['loss'] / usual - 1:+.1%}" if usual else "", run["merges"]]
-        for arm, run in found.items()
+        [arm, base, loss, f"{loss / usual - 1:+.1%}" if usual else ""]
+        for arm in ARMS
+        for key, base in (("loss", "unquantized"), ("loss_in_4_bits", "in 4 bits"))
+        if (loss := found.get(arm, {}).get(key))
     ]
-    return table(["members in 4 bits", "held-out loss", "against none", "merges"], rows)
+    return table(["members in 4 bits", "base of the export", "held-out loss", "against none"], rows)
 
 
 def main() -> None:

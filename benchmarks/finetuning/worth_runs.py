@@ -94,6 +94,8 @@ class Job:
         with patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / scale):
             facts = nodes.play(scenario)
         steps = [each.num_steps for each in trainers.values()]
+        if set(self.precisions) == {"4bit"}:
+            facts["loss_in_4_bits"] = loss_of(spec, directory, anchors, "4bit")
         return spec, {"loss": loss_of(spec, directory, anchors), **facts, "steps": steps}
 
     def swarm_draft(self, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
@@ -136,10 +138,12 @@ def payload_scale(spec: RunSpec) -> float:
     return REAL_VALUES / spec.genesis.num_parameters * spec.adapter.rank / AdapterSpec().rank
 
 
-def loss_of(spec: RunSpec, directory: Path, anchors: Sequence[Vector]) -> float:
+def loss_of(
+    spec: RunSpec, directory: Path, anchors: Sequence[Vector], base: Precision = "float32"
+) -> float:
     """Returns the held-out nats per answer token of the run's model with these weights."""
     task = _task(spec, directory)
-    set_weights(model := task.model(), spec, anchors)
+    set_weights(model := task.model(base), spec, anchors)
     return _loss(task, model)
 
 
