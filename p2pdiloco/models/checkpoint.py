@@ -129,14 +129,19 @@ def load_weights(
     shape there."""
     is_packed, packs, traits = four_bit.is_4bit(config), precision == "4bit", traits_of(device)
     dtype = float_type(traits.half if packs else precision)
-    with loading(source), unmapped_files() if packs or device != "cpu" else nullcontext():
+    quantizes = packs and not is_packed
+    with (
+        loading(source),
+        unmapped_files() if packs or device != "cpu" else nullcontext(),
+        four_bit.equalized_columns() if quantizes else nullcontext(),
+    ):
         model, found = load_model(
             kind,
             located(source),
             dtype=dtype,
             config=config,
             device_map=device,
-            quantization_config=four_bit.nf4(new_modules) if packs and not is_packed else None,
+            quantization_config=four_bit.nf4(new_modules) if quantizes else None,
             use_safetensors=True,
             ignore_mismatched_sizes=True,  # they are named below
             output_loading_info=True,

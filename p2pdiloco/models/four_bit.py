@@ -5,7 +5,8 @@ way. One that comes that way is unpacked for any other precision, so members of 
 compute with the same weights.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from transformers.pytorch_utils import Conv1D
 from p2pdiloco.models.accelerators import float_type, traits_of
 
 _STATE = ".quant_state."
+COLUMN_SCALE_MAX = 4.0
+"""A larger range gains little, and would bring a layer's inputs near the limit of fp16."""
 
 
 def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
@@ -34,6 +37,36 @@ def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
     return BitsAndBytesConfig(
         load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules=list(exempt) or None
     )
+
+
+@contextmanager
+def equalized_columns() -> Iterator[None]:
+    """Makes transformers divide each column of a weight by its mean size before it quantizes. The
+    layer then multiplies its inputs by those sizes.
+
+    A block of NF4 spans 64 columns and is scaled to its largest value, so a few large columns would
+    leave the others no precision. On SmolLM2-135M this removes a third of the divergence from the
+    unquantized model, which a member's adapter would otherwise learn to make up for.
+    """
+    from transformers.integrations.bitsandbytes import Bnb4bitQuantize  # imports bitsandbytes
+
+    usual, scales = Bnb4bitQuantize.convert, dict[torch.nn.Module, Tensor]()
+
+    def convert(operation: object, weights: Mapping[str, Any], **context: Any) -> Any:
+        for name, value in weights.items():
+            layer = context["model"].get_submodule(name.rpartition(".")[0])
+            weight = value[0] if isinstance(value, list) else value
+            scales[layer] = _equalize(weight.T if layer.source_cls is Conv1D else weight)
+        return usual(operation, weights, **context)
+
+    Bnb4bitQuantize.convert = convert
+    try:
+        yield
+    finally:
+        Bnb4bitQuantize.convert = usual
+    for layer, scale in scales.items():  # not sooner: loading resets such buffers
+        layer.register_buffer("input_scale", scale, persistent=False)
+        layer.register_forward_pre_hook(_scale_input)
 
 
 def prepare_for_training(model: PreTrainedModel, device: str) -> None:
@@ -82,6 +115,21 @@ def unpacked(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         state = QuantState.from_dict(scales, torch.device("cpu"))
         plain[name] = dequantize_4bit(plain[name], state)
     return plain
+
+
+@torch.no_grad()
+def _equalize(weight: Tensor) -> Tensor:
+    """Divides the columns in place, and returns their divisors."""
+    sizes = weight.abs().mean(0, dtype=torch.float32)
+    relative = (sizes / sizes.mean()).nan_to_num(1.0)
+    scale = relative.clamp(1 / COLUMN_SCALE_MAX, COLUMN_SCALE_MAX).to(weight.dtype)
+    weight.div_(scale)
+    return scale
+
+
+def _scale_input(layer: Any, inputs: tuple[Tensor]) -> Tensor:
+    scaled: Tensor = inputs[0] * layer.input_scale
+    return scaled
 
 
 def _packed_layers(model: PreTrainedModel) -> dict[str, Any]:
