@@ -41,7 +41,8 @@ SPARE_PERIOD_S = 5.0
 """A longer period brings no more room for that, since denser payloads would lengthen it further."""
 DENSITY_FILLED = 1 / 16
 """Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
-slow merge lengthens the period, whose denser payloads make the next merge slower still."""
+slow merge lengthens the period, whose denser payloads make the next merge slower still. Not
+so with a spreader, which passes a merge on at once."""
 EMBEDDING_FACTOR_MAX = 8.0
 GRACE_MARGIN_S = 3.0
 """This covers a repeated invitation. Only a silent member makes a round wait for so long."""
@@ -165,7 +166,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
             bounds.append(_dense_bound(least, payloads, measured))
         period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
-    if budget and payloads.rules != "0.3":
+    if budget and payloads.rules != "0.3" and not budget.has_spreader:
         filled_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured))
         budget_s = min(budget_s, max(least_s, filled_s))
     density: float | None

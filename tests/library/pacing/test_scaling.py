@@ -90,9 +90,12 @@ def test_any_claim_of_speed_gives_a_bounded_batch(claim: float) -> None:
     assert 1 <= chosen.batch_factor <= scaling.BATCH_FACTOR_MAX
 
 
-def adapter_plan(mbit: list[float], sync_s: float = 0.0, scales: bool = True, **keys) -> RoundPlan:
+def adapter_plan(
+    mbit: list[float], sync_s: float = 0.0, scales: bool = True, spreads: bool = False, **keys
+) -> RoundPlan:
     payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, rules="0.4", density=1 / 32)
-    uplinks, scale = [each * MBIT for each in mbit], replace(CARD, has_spreader=False, own_step_s=1)
+    uplinks = [each * MBIT for each in mbit]
+    scale = replace(CARD, has_spreader=spreads, own_step_s=1)
     measured = Measurements(
         steps_s=[1.0] * 4,
         uplinks=uplinks,
@@ -117,3 +120,7 @@ def test_a_run_of_0_3_plans_its_dense_rounds_as_before() -> None:
 def test_a_slow_merge_does_not_bring_payloads_that_would_slow_it_further() -> None:
     assert adapter_plan([5] * 4).density < adapter_plan([5] * 4, sync_s=30).density <= 1 / 16
     assert adapter_plan([100] * 4, sync_s=30).density == DENSITY_MAX
+
+
+def test_with_a_spreader_a_long_period_is_filled() -> None:
+    assert adapter_plan([5] * 4, sync_s=30, spreads=True).density > 1 / 16
