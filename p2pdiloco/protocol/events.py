@@ -201,6 +201,8 @@ class ModelScored:
     loss: float | None
     digests: tuple[str, ...] = ()
     failure: str = ""
+    precision: str = "float32"
+    """Losses of different precisions cannot be compared."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ class ModelCheck:
         """Whether the fetch overlaps the first score. If that fails, the trial starts over."""
         self._score_at: float | None = None
         self._num_failures = self._epoch = 0
-        self._before: float | None = None
+        self._before: events.ModelScored | None = None
         self._last_score = events.ModelScored(None)
         self._asked_at = self._score_s = 0.0
         self._refused_at = (0, 0)
@@ -194,9 +194,11 @@ class ModelCheck:
         elif event.failure:
             self._failed_to_score(event.failure)
         elif self.stage is not Stage.SCORING:
-            self._before, self._fetches_early = event.loss, True
+            self._before, self._fetches_early = event, True
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
             self._score_at = node.now
+        elif self._before and self._before.precision != event.precision:
+            self._return("the model before the lone work was scored in another precision")
         else:
             self._judge(event.loss)
 
@@ -249,7 +251,7 @@ class ModelCheck:
         self._is_kept, self._before, self._num_failures = None, None, 0
         self._score_at, self._epoch, self._fetched = self.node.now, self.node.epoch, set()
         if self._last_score.digests == tuple(head_of(r.chain).digest for r in self.node.registers):
-            self._before, self._score_at = self._last_score.loss, None
+            self._before, self._score_at = self._last_score, None
         self.node.do(KeepFallback())
 
     def _hold_the_rest(self) -> None:
@@ -330,7 +332,7 @@ class ModelCheck:
             self._end()
 
     def _judge(self, after: float | None) -> None:
-        before = self._before
+        before = self._before.loss if self._before else None
         if before is None or after is None or not math.isfinite(before):
             self.node.why_work_is_refused = ""
             self._end()

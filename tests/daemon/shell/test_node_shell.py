@@ -167,26 +167,18 @@ def test_a_score_is_of_the_heads_that_the_core_knows(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_a_check_waits_for_a_slow_score_and_compares_only_in_one_precision(tmp_path: Path) -> None:
-    precisions = ["float32", "4bit", "4bit", "4bit"]
-
+def test_a_check_waits_for_a_slow_score_and_names_its_precision(tmp_path: Path) -> None:
     async def score(anchors: object) -> Measured:
         await asyncio.sleep(1200)
-        return Measured(2.0, precision=precisions.pop(0))
+        return Measured(2.0, precision="4bit")
 
     async def scenario(bench: Bench) -> None:
-        async def failure(is_on_trial: bool) -> str:
-            bench.core.state.registers[P].checked = object() if is_on_trial else None
-            bench.want(actions.ScoreModel())
-            await asyncio.sleep(1201)
-            return (await bench.told(events.ModelScored)).failure
-
         hold_genesis(bench)
         bench.shell.held_out_loss = score
-        assert not await failure(is_on_trial=False)
-        for _ in range(2):
-            assert await failure(True) == "scores in float32 and 4bit cannot be compared"
-        assert not await failure(False) and not await failure(True)
+        bench.want(actions.ScoreModel())
+        await asyncio.sleep(1201)
+        scored = await bench.told(events.ModelScored)
+        assert (scored.loss, scored.precision) == (2.0, "4bit")
 
     play(tmp_path, scenario)
 

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from p2pdiloco.protocol.events import ModelScored
 from p2pdiloco.protocol.wire import Message, RoundOpened, head_of
 from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.faults import FullDisk
@@ -187,6 +188,29 @@ def test_scores_that_fail_during_the_fetch_only_delay_the_verdict(is_ruinous: bo
     world.run(until=135.0)
     assert not world.model_checks.failing[other.name] and not is_ruined(world, other)
     assert (lone <= digests(world, other)) != is_ruinous
+
+
+@pytest.mark.parametrize("is_ruinous", [True, False])
+def test_a_trial_whose_scores_differ_in_precision_is_repeated(
+    is_ruinous: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first score is too low to compare with, so an honest member would be refused by it."""
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    if is_ruinous:
+        Forger(world, alone, ATTACKS[1]).begin()
+    world.run(until=80.0)
+    lone, score, changes = digests(world, alone), world.model_checks._score, [{"loss": 0.1}]
+
+    def in_4_bits_from_the_second(machine: Machine) -> ModelScored:
+        change = changes.pop() if changes else {"precision": "4bit"}
+        return replace(score(machine), **change) if machine is other else score(machine)
+
+    monkeypatch.setattr(world.model_checks, "_score", in_4_bits_from_the_second)
+    world.start(other)
+    world.run(until=135.0)
+    assert not is_ruined(world, other) and (lone <= digests(world, other)) != is_ruinous
+    assert bool(world.node(other.name).state.why_work_is_refused) == is_ruinous
 
 
 def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None:

@@ -406,12 +406,12 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
     )
     clock = time.process_time if start.device == "cpu" else time.perf_counter
     is_exact = spec.rolls_out_exactly
+    keep_kernels_in(Path(start.directory))
     if start.backend == TORCH:
         model, drafter = task.policy(plan.precision, start.device), SuffixDrafter()
         return Engine(model, limits, clock, drafter=drafter, version=NO_VERSION, is_exact=is_exact)
     if "4bit" in (wanted.precision, stored_precision(spec)):
         raise UserError("vLLM cannot load a base in 4 bits; use --rollout-backend torch")
-    keep_kernels_in(Path(start.directory))
     from p2pdiloco.rollout import vllm_engine, vllm_runner  # vLLM is optional.
 
     if not vllm_runner.CAN_DRAFT:

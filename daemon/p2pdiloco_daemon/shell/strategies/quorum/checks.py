@@ -21,8 +21,6 @@ class Checks:
         self._storage = shell.storage
         self._in_order = asyncio.Lock()
         """A drop must not overtake the fallback that it ends."""
-        self._precisions: list[str] = []
-        """Those of the scores since the last one of a model without work on trial."""
 
     async def keep_fallback(self) -> None:
         async with self._in_order:
@@ -40,26 +38,18 @@ class Checks:
                 await self._storage.disk.run(self._storage.fallback.drop)
 
     async def score(self) -> None:
-        if not any(register.checked for register in self._shell.node.state.registers):
-            self._precisions = []
         try:
-            self._require_one_precision()
             model = await self._model()
             measured = await self._shell.held_out_loss([held.state.anchor for held in model])
-            if measured and measured.precision not in self._precisions:
-                self._precisions.append(measured.precision)
-            self._require_one_precision()
         except Expected as error:
             self._shell.post(events.ModelScored(None, failure=reason_of(error)))
             return
-        loss = measured.loss if measured else None
         digests = tuple(records[-1].digest if records else state.digest for state, records in model)
-        is_usable = loss is None or math.isfinite(loss)
-        self._shell.post(events.ModelScored(loss if is_usable else math.inf, digests))
-
-    def _require_one_precision(self) -> None:
-        if len(self._precisions) > 1:
-            raise P2PDilocoError(f"scores in {' and '.join(self._precisions)} cannot be compared")
+        if measured is None:
+            self._shell.post(events.ModelScored(None, digests))
+            return
+        loss = measured.loss if math.isfinite(measured.loss) else math.inf
+        self._shell.post(events.ModelScored(loss, digests, precision=measured.precision))
 
     async def _model(self) -> list[Held]:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
