@@ -42,9 +42,9 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.demo import orders
-from p2pdiloco_daemon.demo.rewards import play_unseen
 from p2pdiloco_daemon.demo.warm_start import write_warm_start
 from p2pdiloco_daemon.preflight.signing import prepare_run
+from p2pdiloco_daemon.rl.held_out import play_unseen
 from p2pdiloco_daemon.rl.user_code.contents import TRAINING
 
 OUTPUT = RESULTS / "rl_agent"

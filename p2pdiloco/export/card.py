@@ -72,7 +72,7 @@ def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[
     yield "Data", _data(spec)
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
     yield f"{spec.traits.unit.title()}s", f"{count}, in {outcome.num_merges:,} merges"
-    yield "Held-out loss", outcome.held_out
+    yield "Held-out reward" if spec.traits.rolls_out else "Held-out loss", outcome.held_out
 
 
 def _data(spec: RunSpec) -> str:

@@ -65,7 +65,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--best",
         action="store_true",
-        help="write the model with the lowest held-out loss, which the first peer keeps",
+        help="write the model with the best held-out loss or reward, which the first peer keeps",
     )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
@@ -138,11 +138,13 @@ def run(arguments: argparse.Namespace) -> int:
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
     print(f"{arguments.directory}: written from {node}, {merges}")
     print(f"fragment versions: {', '.join(map(str, exported.versions))}")
+    scale = exported.scale
     if scored := exported.scored:
         unit = "token" if scored.accuracy is None else "image"
         accuracy = "" if scored.accuracy is None else f"; accuracy {scored.accuracy:.1%}"
         when = f"at {scored.tokens:,} {unit}s"
-        print(f"held-out loss: {scored.loss:.4f} nats per {unit}, {when}{accuracy}")
+        score = f"{scale.of(scored.loss):.4f}" + f" nats per {unit}" * (not scale.is_reward)
+        print(f"held-out {scale.name}: {score}, {when}{accuracy}")
         if scored.is_average:
             print("it is an average of the merged models up to then")
     else:
@@ -150,7 +152,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(_which_model(exported.averages))
         if not_final is None:
             print("the run is finished, so no newer one will come")
-        print(f"held-out loss: {exported.held_out}")
+        print(f"held-out {scale.name}: {exported.held_out}")
     for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
     _tell_how_to_use(arguments, exported.is_state_dict)

@@ -10,6 +10,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Rollback
 from p2pdiloco_daemon.cli.local_runs import Purpose
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
@@ -28,7 +29,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     which = parser.add_mutually_exclusive_group()
     which.add_argument(
-        "--best", action="store_true", help="the state with the lowest held-out loss"
+        "--best", action="store_true", help="the state with the best held-out loss or reward"
     )
     which.add_argument("--to", type=_version, metavar="VERSION", help="a version from the list")
     add_run_options(parser)
@@ -47,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     disk = KeptStates(kept_folder(owned.files.directory), Scratch(None))
     states = disk.listed()
     if only_lists:
-        print(_table(states) if states else _none_kept(owned))
+        print(_table(owned, states) if states else _none_kept(owned))
         return 0
     _go_back(owned, disk, _choose(owned, states, arguments.to))
     return 0
@@ -80,12 +81,12 @@ def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -
     if not states:
         raise UserError(_none_kept(owned))
     if version is None:
-        chosen, lack = best_of(states), "no kept state has a held-out loss"
+        chosen, lack = best_of(states), f"no kept state has a held-out {_scale(owned).name}"
     else:
         chosen = next((state for state in states if state.version == version), None)
         lack = f"version {version} is not kept"
     if chosen is None:
-        raise UserError(f"{lack}; name one of these with --to\n{_table(states)}")
+        raise UserError(f"{lack}; name one of these with --to\n{_table(owned, states)}")
     return chosen
 
 
@@ -107,7 +108,10 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
             raise UserError(f"version {kept.version} has just been replaced; repeat this command")
         log = owned.files.orders()
         order = owned.files.issue(log, owner, Rollback(kept.targets))
-    loss = "" if kept.loss is None else f", with a held-out loss of {kept.loss:.4f}"
+    scale = _scale(owned)
+    loss = (
+        "" if kept.loss is None else f", with a held-out {scale.name} of {scale.of(kept.loss):.4f}"
+    )
     print(f"the run goes back to version {kept.version} of {_age(kept)}{loss}")
     print(f"it has merged {known.tokens_merged:,} tokens, and that state {kept.tokens:,}")
     if log.has_finish:
@@ -115,19 +119,25 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     elif known.is_finished:
         print("it trains on to its end; members that have exited must `join` again")
     else:
-        print("to keep the loss from rising again, `p2pdiloco amend` lowers the learning rates")
+        harm = "reward from falling" if scale.is_reward else "loss from rising"
+        print(f"to keep the {harm} again, `p2pdiloco amend` lowers the learning rates")
     owned.spread(order)
     print("keep the first peer running until the members have fetched that state")
+
+
+def _scale(owned: OwnedRun) -> Scale:
+    return Scale(owned.spec.traits.rolls_out)
 
 
 def _age(kept: KeptState) -> str:
     return UNITS["ago"](max(1, time.time() - kept.taken_at))
 
 
-def _table(states: Sequence[KeptState]) -> str:
-    best, rows = best_of(states), [("version", "taken", "tokens", "held-out loss", "")]
+def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
+    best, scale = best_of(states), _scale(owned)
+    rows = [("version", "taken", "tokens", f"held-out {scale.name}", "")]
     for kept in reversed(states):
-        loss = "-" if kept.loss is None else f"{kept.loss:.4f}"
+        loss = "-" if kept.loss is None else f"{scale.of(kept.loss):.4f}"
         mark = "best" if kept is best else ""
         rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss, mark))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

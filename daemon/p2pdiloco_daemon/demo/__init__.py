@@ -15,7 +15,6 @@ polling          Polls the status API of the demo's nodes.
 processes        Starts the demo's first peer and nodes as commands, forked where possible.
 reading          The task of `demo --task rl`: questions that only the prompt answers.
 reading_rewards  The reward of `demo --task rl`. trl.GRPOTrainer takes it as it is.
-rewards          Scores a policy on tasks that no step of its run has had.
 supervisor       Runs a demo from the first process to the verdict.
 warm_start       Teaches a checkpoint to call the tools of `demo --task agent`.
 word_problems    The data of `demo --task chat`: generated word problems with answers.

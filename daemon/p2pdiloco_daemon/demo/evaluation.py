@@ -195,7 +195,7 @@ def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _
 
 
 def _rewards(task: "Task", models: "Iterable[Module]") -> _Scores:
-    from p2pdiloco_daemon.demo.rewards import play_unseen
+    from p2pdiloco_daemon.rl.held_out import play_unseen
 
     spec = task.spec
     num_tasks = _PRETRAINED_TASKS if spec.model.checkpoint else _TASKS

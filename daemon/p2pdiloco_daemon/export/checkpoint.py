@@ -6,7 +6,7 @@ It is too slow for the daemon's event loop.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -35,7 +35,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.first_peer.best_model import ScoredModel, describe_best, read_best
+from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel, describe_best, read_best
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
@@ -69,6 +69,7 @@ class Exported:
     warnings: tuple[str, ...] = ()
     held_out: str = _UNSCORED
     """The loss in words, or why there is none."""
+    scale: Scale = field(default_factory=Scale)
     digests: tuple[str, ...] = ()
     """Each fragment's state digest, unless an average was written."""
 
@@ -112,6 +113,7 @@ def export_checkpoint(
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
+    exported = replace(exported, scale=Scale(spec.traits.rolls_out))
     held_out = _first_peer_s_score(node_directory, exported, anchors) or _why_unscored(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
@@ -346,12 +348,16 @@ def _first_peer_s_score(
     if known is None:
         return None
     words = _describe_score(known.loss, known.accuracy)
+    if exported.scale.is_reward:
+        words = f"{exported.scale.of(known.loss):.4f}, on a fixed sample"
     return words if known.precision == "float32" else f"{words}, in {known.precision}"
 
 
 def _why_unscored(task: Task) -> str | None:
     spec = task.spec
     assert spec.genesis
+    if spec.traits.rolls_out:
+        return "not measured; `export --best` has the first peer's"
     if not spec.shares_data:
         return "none, since the run has no held-out data that its members share"
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0

@@ -21,6 +21,7 @@ own_learner      Has the learner of the owner's node score for the first peer, w
 own_node         Runs the owner's own node beside the first peer, as a supervised `join`.
 own_part         The owner's part in a run of `train`: it trains here, and exports at the end.
 owner_files      The invites and orders that owner commands store with the first peer.
+rewards          Collects the members' results of each rl step, for page, metrics and TensorBoard.
 scorer           Lets one score run at a time, the urgent ones first.
 scoring          Scores a model on held-out data and has it answer prompts, in a child process.
 tally            Sums each member's tokens in the lineages that the first peer follows.

@@ -7,6 +7,7 @@ All calls block.
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from pydantic import BaseModel
@@ -32,7 +33,7 @@ class ScoredModel(BaseModel, frozen=True):
     """The state digest of each fragment."""
     tokens: int
     loss: float
-    """In nats per token."""
+    """In nats per token; but see `Scale`."""
     accuracy: float | None = None
     """Of a classifier."""
     precision: str = "float32"
@@ -41,6 +42,22 @@ class ScoredModel(BaseModel, frozen=True):
     """Whether it is the average of recent models, of which `versions` names the newest."""
     epoch: int = 0
     """The number of the last rollback order before it."""
+
+
+class Scale(NamedTuple):
+    """How people read a stored loss. That of an rl run is the negative of its reward."""
+
+    is_reward: bool = False
+
+    @property
+    def name(self) -> str:
+        return "reward" if self.is_reward else "loss"
+
+    def of(self, loss: float) -> float:
+        return 0.0 - loss if self.is_reward else loss
+
+    def words(self, loss: float) -> str:
+        return f"held-out {self.name} {self.of(loss):.4f}"
 
 
 def best_path(directory: Path) -> Path:

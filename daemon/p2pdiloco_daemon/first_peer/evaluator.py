@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_model import (
+    Scale,
     ScoredModel,
     describe_best,
     read_best,
@@ -85,6 +87,7 @@ class Evaluator:
         keeper: Keeper | None = None,
     ) -> None:
         self._average, self._keeper = average, keeper
+        self._scale = Scale(node.state.config.rolls_out)
         self.best = describe_best(directory)
         self.problem: str | None = None
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
@@ -112,7 +115,7 @@ class Evaluator:
         start = ((0, base.loss),) if base else ()
         accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
         is_final = self._is_finished and self._is_scored(self._held())
-        return Evaluation(
+        evaluation = Evaluation(
             loss=newest.loss if newest else None,
             accuracy=newest.accuracy if newest else None,
             accuracy_curve=(*accuracy_start, *self._scores.accuracy_curve),
@@ -123,14 +126,15 @@ class Evaluator:
             problem=self.problem,
             precisions=sorted(self._scores.precisions, key=lambda each: each == last),
             jump=self._jump(),
-            comparison=_comparison(base, newest) if is_final and newest else None,
+            comparison=_comparison(base, newest, self._scale) if is_final and newest else None,
             samples=(self._scores.samples or ()) if is_final else (),
             comparison_problem=self._comparison_problem,
         )
+        return _as_rewards(evaluation) if self._scale.is_reward else evaluation
 
     def _jump(self) -> LossJump | None:
         kept, newest = self._keeper.best if self._keeper else None, self._scores.newest
-        if kept is None or kept.loss is None:
+        if kept is None or kept.loss is None or self._scale.is_reward:
             return None
         epoch, most = self._node.state.epoch, kept.loss + max(JUMP_MIN, JUMP_SHARE * kept.loss)
         jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
@@ -211,7 +215,7 @@ class Evaluator:
             self._lack_comparison(f"its loss is {base.loss}")
             return
         self._keep(self._scores.model_copy(update={"base": base}), 0, base)
-        logger.info("held-out loss %.4f before training", base.loss)
+        logger.info("%s before training", self._scale.words(base.loss))
 
     def _lack_comparison(self, reason: str) -> None:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
@@ -224,7 +228,8 @@ class Evaluator:
         disk.save("scores", write_model, self._path, self._scores)
         name = "held_out" + f"_{measured.precision}" * (measured.precision != precisions[0])
         accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
-        disk.save("curves", self._curves.add, tokens, {f"loss/{name}": measured.loss} | accuracies)
+        score = {f"{self._scale.name}/{name}": self._scale.of(measured.loss)}
+        disk.save("curves", self._curves.add, tokens, score | accuracies)
 
     async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
         anchors, is_final = [state.anchor for state in states], self._is_finished
@@ -267,7 +272,8 @@ class Evaluator:
         self._diverged_in, self.problem, self._compared = None, None, digests if is_final else ()
         self._keep(scores, tokens, findings.merged)
         assert self.best
-        logger.info("held-out loss %.4f at %d tokens; best %.4f", loss, tokens, self.best.loss)
+        words, best = self._scale.words(loss), self._scale.of(self.best.loss)
+        logger.info("%s at %d tokens; best %.4f", words, tokens, best)
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
@@ -371,14 +377,29 @@ class Evaluator:
         return False
 
 
-def _comparison(base: Measured | None, final: ScoredModel) -> str:
-    what = "held-out loss" + f" in {final.precision}" * (final.precision != "float32")
+def _as_rewards(losses: Evaluation) -> Evaluation:
+    of, best = Scale(is_reward=True).of, losses.best_loss
+    curve = [(tokens, of(loss)) for tokens, loss in losses.curve]
+    return replace(
+        losses,
+        loss=None,
+        base_loss=None,
+        best_loss=None,
+        curve=(),
+        reward=curve[-1][1] if curve else None,
+        best_reward=None if best is None else of(best),
+        reward_curve=curve,
+    )
+
+
+def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
+    what = f"held-out {scale.name}" + f" in {final.precision}" * (final.precision != "float32")
     if base is None:
-        return f"{what}: {final.loss:.4f} after training"
-    words = f"{what}: {base.loss:.4f} before training, {final.loss:.4f} after"
+        return f"{what}: {scale.of(final.loss):.4f} after training"
+    words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"
     if base.accuracy is not None and final.accuracy is not None:
         words += f"; accuracy: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
-    return words if final.loss <= base.loss else f"{words}; training has made the loss worse"
+    return words + f"; training has made the {scale.name} worse" * (final.loss > base.loss)
 
 
 def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:

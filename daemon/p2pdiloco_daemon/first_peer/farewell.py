@@ -7,6 +7,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pdiloco.display import escaped, printable
+from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
 
@@ -31,7 +32,8 @@ def farewell(
     results = scores.comparison, scores.comparison_problem
     lines += [printable(each) for each in results if each]
     if scores.problem and not scores.comparison:
-        lines.append(f"there is no final held-out loss: {printable(scores.problem)}")
+        name = Scale(options.signed.spec.traits.rolls_out).name
+        lines.append(f"there is no final held-out {name}: {printable(scores.problem)}")
     return "\n".join([*lines, *_models(options, scores)])
 
 
@@ -72,11 +74,15 @@ def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:
     """Names the final and the best model, and how to get them unless the command exports."""
     unit, command = options.signed.spec.traits.unit, options.export_command
     accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
-    is_scored = scores.loss is not None and not scores.problem
-    loss = f" (held-out loss {scores.loss:.4f}{accuracy})" if is_scored else ""
-    lines = [] if options.exports else [f"the final model{loss}: {command}"]
-    if scores.best_loss is not None and scores.best_loss != scores.loss:
-        best = f"{scores.best_loss:.4f}, at {scores.best_tokens:,} {unit}s"
+    scale = Scale(options.signed.spec.traits.rolls_out)
+    last, top = (
+        (scores.reward, scores.best_reward) if scale.is_reward else (scores.loss, scores.best_loss)
+    )
+    is_scored = last is not None and not scores.problem
+    score = f" (held-out {scale.name} {last:.4f}{accuracy})" if is_scored else ""
+    lines = [] if options.exports else [f"the final model{score}: {command}"]
+    if top is not None and top != last:
+        best = f"{top:.4f}, at {scores.best_tokens:,} {unit}s"
         lines.append(f"the best model ({best}): {command} --best")
     if not options.exports:
         lines.append("this peer serves late members until you press Ctrl-C")

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
 from p2pdiloco_bootstrap.membership.addresses import relays_in
+from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.curves import curves_path
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, INVITE_DAYS
@@ -89,9 +90,12 @@ def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
 def following(
     options: FirstPeerOptions, page_url: str, why_unscored: str | None, no_room: str | None
 ) -> list[str]:
-    best = "and the best one by held-out loss"
+    scale = Scale(options.signed.spec.traits.rolls_out)
+    best = f"and the best one by held-out {scale.name}"
     if why_unscored:
         best = f"but no best one: {why_unscored}"
+    elif no_room and scale.is_reward:
+        best = f"but a best one only once it has the memory to score: {no_room}"
     elif no_room:
         node = "this machine's node" if options.exports else "a `p2pdiloco join` on this machine"
         best = f"but a best one only while {node} scores for it: to score by itself, {no_room}"

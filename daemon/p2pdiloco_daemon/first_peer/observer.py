@@ -15,6 +15,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p.host import Host
@@ -25,18 +26,22 @@ from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.keeper import Keeper
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
+from p2pdiloco_daemon.first_peer.rewards import RunRewards
 from p2pdiloco_daemon.first_peer.scorer import Scorer
 from p2pdiloco_daemon.first_peer.scoring import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.report import ShareReport
 from p2pdiloco_daemon.limits.resources import relief_to_follow
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
 from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
+from p2pdiloco_daemon.status.workers import Episode
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -105,12 +110,16 @@ class Observer:
         self._evaluator.problem = self.why_unscored
         threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them
         spec = options.signed.spec
-        self._learner = OwnLearner(spec, options.directory, options.node_directory, threads)
+        lender, self._rewards = options.node_directory, None
+        if spec.traits.rolls_out:  # a learner cannot generate
+            names = reward_names(RunFiles.in_directory(options.directory).task)
+            lender, self._rewards = None, RunRewards(shell, peer.exchange, curves, names)
+        self._learner = OwnLearner(spec, options.directory, lender, threads)
         self._scorer = Scorer(self._learner.examine)
         shell.held_out_loss = self._held_out_loss
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
-        return None if self.why_unscored else await self._scorer.measure(anchors)
+        return None if self.why_unscored or self._rewards else await self._scorer.measure(anchors)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         shell, packed = self.shell, self._peer.options.signed.pack()
@@ -148,9 +157,12 @@ class Observer:
             )
         if self._keeper:
             background["kept states"] = self._keeper.run(lambda: not self._evaluator.problem)
-        if not self.why_unscored:
-            learner = self._learner
+        learner = self._learner
+        if self._rewards:
+            background["rewards"] = self._rewards.run()
+        elif not self.why_unscored:
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
+        if not self.why_unscored:
             background["evaluation"] = self._evaluator.run(
                 self._scorer.examine, must_wait=lambda: learner.presence is Presence.EXPECTED
             )
@@ -162,6 +174,9 @@ class Observer:
     def evaluation(self) -> Evaluation:
         scorer = None if self.concluded.is_set() else self._learner.presence.value
         return replace(self._evaluator.status(), scorer=scorer)
+
+    def rollouts(self) -> tuple[ShareReport, Sequence[Episode]] | None:
+        return (self._rewards.shares, self._rewards.episodes) if self._rewards else None
 
     def accounts(self) -> Sequence[Account]:
         assert self.shell.node.state.orders

@@ -41,8 +41,11 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from p2pdiloco.tasks.base import Task
+    from p2pdiloco_daemon.preflight.room import Room
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
+HELD_OUT_TASKS = 64
+"""Of an rl run, always with the same noise. They give a reward of 0 or 1 to within 0.06."""
 
 
 class LacksRoom(UserError):
@@ -80,7 +83,7 @@ SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findi
 
 def why_unscored(spec: RunSpec) -> str | None:
     """Returns why no first peer can score this run's model, if that is so."""
-    if spec.traits.why_unscored:
+    if spec.traits.why_unscored and not spec.traits.rolls_out:
         return spec.traits.why_unscored
     if spec.data.source == "own":
         return "the members keep their data to themselves; their pages show their held-out loss"
@@ -181,15 +184,22 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
-    model, found = load_to_score(task, room), Findings()
+    model = None if signed.spec.traits.rolls_out else load_to_score(task, room)
+
+    def measure(anchors: Sequence[Vector]) -> Measured:
+        if model is None:
+            return _measure_reward(task, room, anchors)
+        set_weights(model, task.spec, anchors)
+        return _measure(task, model)
+
+    found = Findings()
     if request.has_anchors:
         sizes = [fragment.size for fragment in fragments_of(signed.spec)]
-        set_weights(model, task.spec, anchors := mapped_anchors(sys.stdin.fileno(), sizes))
-        report(found := Findings(merged=_measure(task, model)))
+        anchors = mapped_anchors(sys.stdin.fileno(), sizes)
+        report(found := Findings(merged=measure(anchors)))
     if request.wanted.base:
-        set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
-        report(found := found._replace(base=_measure(task, model)))
-    if request.wanted.samples:
+        report(found := found._replace(base=measure(base_anchors(request.directory, signed.spec))))
+    if request.wanted.samples and model is not None:
         set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
         before = answers_of(task, model)
         set_weights(model, task.spec, anchors)
@@ -212,6 +222,17 @@ def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")
     return Measured(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
+
+
+def _measure_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
+    """Loads a policy for each score, since an engine takes its model over."""
+    from p2pdiloco.models.run_model import set_weights
+    from p2pdiloco_daemon.rl.held_out import play_unseen
+
+    policy = task.policy(room.precision, room.device)
+    set_weights(policy, task.spec, anchors)
+    reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
+    return Measured(-reward, precision=room.precision)
 
 
 if __name__ == "__main__":

@@ -159,7 +159,9 @@ class LearnerProcess:
 
     def _report_shares(self) -> None:
         for result in self._shares.take_ended() if self._shares else ():
-            self._control.post(messages.ShareProcessed(**asdict(result)))
+            figures = asdict(result)
+            figures["scores"] = " ".join(map(str, result.scores))
+            self._control.post(messages.ShareProcessed(**figures))
 
     def _save(self) -> None:
         started = self._clock()

@@ -458,6 +458,12 @@ class ShareProcessed:
     drift: float
     loss: float
     num_failed: int = 0
+    num_cut: int = 0
+    num_tokens: int = 0
+    num_groups: int = 0
+    num_groups_alike: int = 0
+    scores: str = ""
+    """Numbers between blanks, with "None" for a missing one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,10 @@
 """Accumulates the learner's events for the status."""
 
 import logging
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from math import isfinite, isnan
 
 from p2pdiloco_daemon.learner import learner as learners
@@ -14,29 +17,79 @@ logger = logging.getLogger(__name__)
 STILL_S = 60.0
 STILL_STEPS = 20
 """A learner is stuck after both limits, which far exceed any evaluation or checkpoint."""
+SHARES_KEPT = 32
+"""The first peer fetches them after each merge, or after several if those come quickly."""
+REWARD = "reward/training"
 
 
 @dataclass
 class ShareReport(view.Learning):
-    """The results of the shares that an rl learner has processed."""
+    """The results of the shares that an rl learner has processed, or all learners together."""
 
+    names: Sequence[str] = ()
+    """Those of the task's reward functions."""
     rewards: Curve = field(default_factory=Curve)
+    recent: deque[learners.ShareProcessed] = field(
+        default_factory=partial(deque, maxlen=SHARES_KEPT)
+    )
+    _curves: defaultdict[str, Curve] = field(default_factory=partial(defaultdict, Curve))
 
-    def take(self, share: learners.ShareProcessed) -> None:
-        self.step = share.step
-        self.drift = share.drift if share.num_learnt_from else None
-        self.episodes += share.num_episodes
-        self.learnt_from += share.num_learnt_from
-        self.dropped += share.num_dropped
-        self.failed += share.num_failed
-        if share.num_failed < share.num_episodes:
-            self.reward = share.reward
-            self.rewards.add(share.step, share.reward)
-        else:
-            self.reward = None
+    def take(self, *shares: learners.ShareProcessed) -> dict[str, float]:
+        """Adds shares of one step, and returns their figures by TensorBoard's tags."""
+
+        def total(name: str) -> int:
+            return sum(getattr(share, f"num_{name}") for share in shares)
+
+        self.step = step = shares[0].step
+        while self.recent and self.recent[-1].step > step:  # a rollback has undone it
+            self.recent.pop()
+        self.recent += shares
+        self.drift = _mean((share.drift, share.num_learnt_from) for share in shares)
+        self.episodes += total("episodes")
+        self.learnt_from += total("learnt_from")
+        self.dropped += total("dropped")
+        self.failed += total("failed")
+        self.steps_unlearnt = 0 if total("learnt_from") else self.steps_unlearnt + 1
+
+        sized = [(share, share.num_episodes - share.num_failed) for share in shares]
+        scored = [(scores_of(share), size) for share, size in sized]
+        num_scored, num_groups = total("episodes") - total("failed"), total("groups")
+        self.reward = _mean((share.reward, size) for share, size in sized)
+        self.scores = {
+            name: _mean((scores[index], size) for scores, size in scored if index in scores)
+            for index, name in enumerate(self.names)
+        }
+        self.answer_tokens = total("tokens") / num_scored if num_scored else None
+        self.cut_share = total("cut") / num_scored if num_scored else None
+        self.alike_share = total("groups_alike") / num_groups if num_groups else None
+        return self._add_to_curves(step)
 
     def status(self) -> view.Learning:
-        return view.snapshot(view.Learning, self)
+        curves = {tag: curve.points() for tag, curve in self._curves.items()}
+        return view.snapshot(view.Learning, self, curves=curves)
+
+    def _add_to_curves(self, step: int) -> dict[str, float]:
+        figures = {f"rewards/{name}": score for name, score in self.scores.items()} | {
+            REWARD: self.reward,
+            "completions/tokens": self.answer_tokens,
+            "completions/cut": self.cut_share,
+            "groups/without_variance": self.alike_share,
+        }
+        known = {tag: value for tag, value in figures.items() if value is not None}
+        for tag, value in known.items():
+            (self.rewards if tag == REWARD else self._curves[tag]).add(step, value)
+        return known
+
+
+def scores_of(share: learners.ShareProcessed) -> dict[int, float]:
+    """Returns the known scores by their index. Raises ValueError if one is no number."""
+    return {index: float(each) for index, each in enumerate(share.scores.split()) if each != "None"}
+
+
+def _mean(weighted: Iterable[tuple[float, int]]) -> float | None:
+    pairs = [(value, weight) for value, weight in weighted if weight]
+    total = sum(weight for _, weight in pairs)
+    return sum(value * (weight / total) for value, weight in pairs) if pairs else None
 
 
 @dataclass

@@ -65,7 +65,7 @@ def plan_worker(
     fit = plan_learner(spec, device, wanted, backend)
     least = worker_bytes(spec, fit.precision, device.traits, backend)
     spare = USABLE_SHARE * device.free_bytes - learner_bytes(spec, fit, device.traits) - least
-    each = _trajectory_bytes(spec, fit.precision, device.traits)
+    each = trajectory_bytes(spec, fit.precision, device.traits)
     num_useful = num_rows + (spec.rl.num_groups * spec.rl.group_size if spec.rl else num_rows)
     counted = CACHED_TRAJECTORIES * each
     cache = min(counted + int(SPARE_SHARE * max(0, spare)), num_useful * each)
@@ -105,18 +105,18 @@ def worker_bytes(
     if spec.rolls_out_exactly:  # The tie-breaker has the head in float64, and needs our own model.
         weights += 8 * sizes.vocabulary_size * sizes.width + (0 if backend == TORCH else weights)
     logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)
-    return weights + logits + CACHED_TRAJECTORIES * _trajectory_bytes(spec, precision, traits)
+    return weights + logits + CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
 
 
 def former_worker_bytes(spec: RunSpec) -> int:
     """What 0.2.0 counted on the host for the worker of an rl run: three copies of what is trained,
     and the least cache."""
     assert spec.genesis
-    cache = CACHED_TRAJECTORIES * _trajectory_bytes(spec, "float32", CPU)
+    cache = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
     return 3 * 4 * spec.genesis.num_parameters + cache
 
 
-def _trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
     """The keys and values of the longest sequence; 0 for a preset, where they are few."""
     shape = config_sizes(spec)
     num_values = 2 * shape.num_layers * shape.num_key_value_heads * shape.head_size

@@ -46,6 +46,8 @@ from p2pdiloco_daemon.provision.joining import find_members, prepare_while_servi
 from p2pdiloco_daemon.provision.provisioner import Provisioner
 from p2pdiloco_daemon.provision.states import show_fetches
 from p2pdiloco_daemon.rl.dispatch.service import RlService
+from p2pdiloco_daemon.rl.results import add_results
+from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import (
@@ -165,6 +167,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         if signed.spec.traits.rolls_out:
             rl_task = stack.enter_context(open_rl_task(signed.spec, files))
             rl = RlService(signed, shell, context.traffic, files, rl_task)
+            report.shares.names = await asyncio.to_thread(reward_names, files.task)
         run = RunContext(signed, node, storage, shell, report, rl, provisioner, relief)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
@@ -199,6 +202,7 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
         add_api(server.router, context.completions.handle)
     if run.rl:
         run.rl.add_to(server)
+        add_results(server, run.report.shares, run.node.reporter.episodes, context.traffic)
     async with host.serving(server):
         await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.look_again)
 

@@ -16,7 +16,7 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
+from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport, ShareReport
 from p2pdiloco_daemon.node import run_status
 from p2pdiloco_daemon.rl.worker.report import RecentEpisodes, RolloutReport
 from p2pdiloco_daemon.shell.node_shell import NodeShell
@@ -41,6 +41,7 @@ class OwnerView(Protocol):
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
     def accounts(self) -> Sequence[whole_run.Account]: ...
+    def rollouts(self) -> tuple[ShareReport, Sequence[view.Episode]] | None: ...
 
 
 @dataclass
@@ -105,6 +106,14 @@ class Reporter:
         status, state, learner = self._with_core(status, started), self.node.state, self.learner
         if self.owner_view:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
+        if rollouts := self._rollouts():
+            shares, episodes = rollouts
+            status = replace(
+                status,
+                learning=shares.status(),
+                reward_curve=shares.rewards.points(),
+                recent_episodes=episodes,
+            )
         if learner is None:
             return status
         return replace(
@@ -115,12 +124,14 @@ class Reporter:
             held_out_per_token_curve=learner.held_out_per_token.points(),
             held_out_accuracy_curve=learner.accuracies.points(),
             experts=learner.experts,
-            reward_curve=learner.shares.rewards.points(),
-            recent_episodes=tuple(self.episodes.newest_first),
-            learning=learner.shares.status() if self.spec.traits.rolls_out else None,
             plan=self._plan(),
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )
+
+    def _rollouts(self) -> tuple[ShareReport, Sequence[view.Episode]] | None:
+        if self.learner and self.spec.traits.rolls_out:
+            return self.learner.shares, tuple(self.episodes.newest_first)
+        return self.owner_view.rollouts() if self.owner_view else None
 
     def _with_core(self, status: view.Status, started: float) -> view.Status:
         state, unit = self.node.state, status.run.unit
@@ -179,6 +190,7 @@ class Reporter:
         others = [m for m in members if not m.left and not self._observes(m)]
         num_alive = sum(m.alive(state.now) for m in others)
         num_ready = len(state.membership.ready(state.now))
+        rollouts = self.owner_view.rollouts() if self.owner_view else None
         facts = replace(
             facts,
             is_stopping=self.stopping,
@@ -201,6 +213,7 @@ class Reporter:
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
             num_silent=len(others) - num_alive,
+            learning=rollouts[0] if rollouts else None,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )

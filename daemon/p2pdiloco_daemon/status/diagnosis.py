@@ -19,9 +19,13 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.states import NodeState
 from p2pdiloco_daemon.status.whole_run import LossJump
+from p2pdiloco_daemon.status.workers import Learning
 
 REASON_CHARACTERS_MAX = 400
 """Of a child's stderr tail; `last_error` in the status has all of them."""
+
+UNLEARNT_STEPS = 5
+"""After so many rl steps in a row without a gradient, the owner is told."""
 
 _DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
@@ -87,6 +91,8 @@ class Facts:
     num_silent: int = 0
     """These three count the other nodes that train, and have not left."""
 
+    learning: Learning | None = None
+    """That of all members, which only the first peer has."""
     poor_gain: GainEstimate | None = None
     could_use_adapter: bool = False
 
@@ -421,6 +427,30 @@ def _training(facts: Facts) -> Finding:
 # ---------------------------------------------------------------- problems of the whole run
 
 
+def _not_learning(facts: Facts) -> Finding | None:
+    if (last := facts.learning) is None or last.steps_unlearnt < UNLEARNT_STEPS:
+        return None
+    if last.reward is None:
+        why, advice = "The task's code gives no reward.", "The members' logs have its errors."
+    elif (last.alike_share or 0) < 1:
+        why = "The learners drop their episodes as too old, or their gradients are not finite."
+        advice = "The members' pages tell which."
+    elif (cut := last.cut_share or 0) > 0.5:
+        why = f"A limit cuts off {cut:.0%} of the answers, and a group's rewards are all equal."
+        advice = (
+            "Start anew with a higher rl.answer_tokens_max, rl.turns_max or data.sequence_length."
+        )
+    else:
+        why = f"All answers to a prompt get the same reward, on average {last.reward:.3g}."
+        advice = (
+            "Unless that is the most, read the episodes. The model may need easier prompts or a "
+            "reward for partial success. If it has settled on one answer, use `p2pdiloco rollback "
+            "--best` and a lower rate."
+        )
+    headline = f"The last {last.steps_unlearnt:,} steps had nothing to learn from."
+    return Finding.of(Cause.NOT_LEARNING, headline, why, advice)
+
+
 def _little_gain(facts: Facts) -> Finding | None:
     if not facts.poor_gain or facts.condition not in (Condition.TRAINING, Condition.FOLLOWING):
         return None
@@ -456,6 +486,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _isolated,
     _training,
     _gpu_unused,
+    _not_learning,
     _little_gain,
 )
 

@@ -70,6 +70,8 @@ def losses_of(status: Status) -> Iterator[str]:
     if status.overview:
         if curve := status.overview.evaluation.curve:
             yield f"held-out loss {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
+        if curve := status.overview.evaluation.reward_curve:
+            yield f"held-out reward {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
     elif status.learning:
         if status.learning.reward is not None:
             yield f"reward {status.learning.reward:.3f}"

@@ -300,9 +300,9 @@ class Status:
     experts: Experts | None = None
     """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
-    """(step of the swarm, mean reward of this node's share of it)."""
+    """(step of the swarm, mean reward of this node's share of it, or on the first peer of all)."""
     recent_episodes: Sequence[Episode] = ()
-    """A sample of those that this node's worker has ended, newest first."""
+    """A sample from this node's worker, or on the first peer from a member's, newest first."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None

@@ -131,6 +131,7 @@ class Evaluation:
             "headline",
             "at {curve:last_step} tokens",
             "not measured",
+            unless="learning",
             optional="for scripts",
         ),
     ] = None
@@ -159,9 +160,29 @@ class Evaluation:
             "headline",
             "at {best_tokens:count} tokens",
             "none kept",
+            unless="learning",
             optional="for scripts",
         ),
     ] = None
+    reward: Annotated[
+        float | None,
+        Metric("run_held_out_reward", "Held-out reward of the merged model."),
+        Figure(
+            "Held-out reward",
+            ".3f",
+            "headline",
+            "at {reward_curve:last_step} tokens",
+            optional=True,
+        ),
+    ] = None
+    """An rl run has this, `best_reward` and `reward_curve` in place of the losses."""
+    best_reward: Annotated[
+        float | None,
+        Metric("run_best_held_out_reward", "Held-out reward of the best model kept."),
+        Figure("Best reward", ".3f", "headline", "at {best_tokens:count} tokens", optional=True),
+    ] = None
+    reward_curve: Sequence[tuple[int, float]] = ()
+    """(tokens merged, reward), from the model before training on."""
     best_tokens: int | None = None
     curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, loss)."""

@@ -106,7 +106,8 @@ class Learner:
 
 @dataclass(kw_only=True)
 class Learning:
-    """Results of training on rollouts; present only in an rl run."""
+    """Results of training on rollouts; present only in an rl run. On the first peer they are those
+    of all members."""
 
     step: int | None = None
     """The step of the last processed share."""
@@ -132,6 +133,24 @@ class Learning:
         Metric("episodes_failed_total", "Episodes whose environment gave no result."),
         Figure("Episodes failed", "count", "dispatching", "without a reward", warn_above=0),
     ] = 0
+    scores: Annotated[
+        Mapping[str, float | None],
+        Metric("function_reward", "Mean of a reward function, before its weight.", ["function"]),
+    ] = field(default_factory=dict)
+    answer_tokens: Annotated[
+        float | None, Metric("episode_tokens", "Mean generated tokens of an episode.")
+    ] = None
+    cut_share: Annotated[
+        float | None, Metric("episodes_cut_ratio", "Share of the episodes that a limit has cut.")
+    ] = None
+    alike_share: Annotated[
+        float | None, Metric("groups_alike_ratio", "Share of the groups with equal rewards.")
+    ] = None
+    steps_unlearnt: Annotated[
+        int, Metric("steps_without_gradient", "Steps in a row that had nothing to learn from.")
+    ] = 0
+    curves: Mapping[str, Sequence[tuple[int, float]]] = field(default_factory=dict)
+    """(step, value) of the scores and the three figures after them, by TensorBoard's tags."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -52,7 +52,7 @@ class KeptState(BaseModel, frozen=True):
     taken_at: float
     """In seconds since 1970."""
     loss: float | None = None
-    """The held-out loss at that time, in nats per token."""
+    """The held-out loss at that time, in nats per token. In an rl run, the negative reward."""
 
     @property
     def version(self) -> int:

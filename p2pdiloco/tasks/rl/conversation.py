@@ -33,6 +33,8 @@ class Limits:
     answer_tokens_max: int
     tokens_max: int
     """The limit for the whole trajectory."""
+    marks_answers: bool = False
+    """Whether an episode also counts as cut if its last answer has no stop token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +123,7 @@ class Conversation:
         completion = Completion(*self._format.completion(self._dialogue, chosen), chosen, is_cut)
         outcome = self._dialogue.step(completion)
         if isinstance(outcome, Ended | Failed):
-            self._end(outcome, is_cut=False)
+            self._end(outcome, is_cut=self._limits.marks_answers and not is_whole)
         else:
             self._go_on(completion, outcome)
 
@@ -160,7 +162,8 @@ class Conversation:
 
     def _end(self, outcome: Ended | Failed, *, is_cut: bool) -> None:
         if isinstance(outcome, Ended):
-            self.episode = self._episode(outcome.reward, is_cut=is_cut)
+            episode = self._episode(outcome.reward, is_cut=is_cut)
+            self.episode = replace(episode, scores=outcome.scores)
         else:
             self.failure = outcome.reason
             self.episode = replace(self._episode(0.0, is_cut=False), has_failed=True)

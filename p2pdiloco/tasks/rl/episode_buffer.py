@@ -36,7 +36,9 @@ class Grown:
     def as_failed(self) -> "Grown":
         """Ends the episode with its last answer, as one whose environment gave no result."""
         tokens = self.episode.tokens[: self.episode.answers[-1].end]
-        episode = replace(self.episode, tokens=tokens, reward=0.0, is_cut=False, has_failed=True)
+        episode = replace(
+            self.episode, tokens=tokens, reward=0.0, is_cut=False, has_failed=True, scores=()
+        )
         return Grown(episode, pack(episode), True)
 
 
@@ -148,4 +150,5 @@ def until(episode: Episode, num_turns: int) -> Episode:
         reward=0.0,
         is_cut=False,
         has_failed=False,
+        scores=(),
     )

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import sentence
 from p2pdiloco.spec.section import added
-from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco.tasks.rl.environments import REWARD_MAX, SCORES_MAX
 
 EPISODE_TOKENS_MAX = 1 << 17
 """More than any model that volunteers run reads; bounds what a peer can make us allocate."""
@@ -52,6 +52,8 @@ class Episode:
     """Whether it came to a limit before the environment ended it."""
     has_failed: bool = False
     """Whether the environment gave no result. The reward is then 0, and counts nowhere."""
+    scores: tuple[float | None, ...] = ()
+    """What each reward function gave, from protocol 8 on. They are only shown, and not verified."""
 
     @property
     def num_generated(self) -> int:
@@ -70,6 +72,7 @@ class Episode:
 
 
 _Number = Annotated[int, Field(ge=0, lt=2**53)]
+_Reward = Annotated[float, Field(ge=-REWARD_MAX, le=REWARD_MAX)]
 
 
 class _Wire(BaseModel):
@@ -82,9 +85,10 @@ class _Wire(BaseModel):
     ends: list[_Number] = Field(min_length=1, max_length=ANSWERS_MAX)
     logprobs: bytes = Field(max_length=4 * EPISODE_TOKENS_MAX)
     versions: bytes = Field(max_length=4 * EPISODE_TOKENS_MAX)
-    reward: float = Field(ge=-REWARD_MAX, le=REWARD_MAX)
+    reward: _Reward
     is_cut: bool
     has_failed: bool = added(False)
+    scores: list[_Reward | None] = added([], max_length=SCORES_MAX)
 
 
 def pack(episode: Episode) -> bytes:
@@ -100,6 +104,7 @@ def pack(episode: Episode) -> bytes:
         reward=episode.reward,
         is_cut=episode.is_cut,
         has_failed=episode.has_failed,
+        scores=list(episode.scores),
     )
     return bytes(msgpack.packb(wire.model_dump()))
 
@@ -148,4 +153,5 @@ def _from_wire(wire: _Wire) -> Episode:
         reward=wire.reward,
         is_cut=wire.is_cut,
         has_failed=wire.has_failed,
+        scores=tuple(wire.scores),
     )

@@ -1,5 +1,7 @@
 """Generates a whole step on one engine, without a dispatcher."""
 
+from contextlib import suppress
+
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.checks import RolloutConfig
@@ -8,8 +10,12 @@ from p2pdiloco.tasks.rl.episodes import Episode
 
 
 def play_step(engine: Backend, rules: RolloutConfig) -> list[Episode]:
-    """All episodes of a step, by trajectory. `engine` must have room for as many requests."""
-    open_ones = [rules.conversation(i) for i in range(rules.tasks.num_trajectories)]
+    """All episodes of a step, by trajectory, but none for a task without a usable prompt. `engine`
+    must have room for as many requests."""
+    open_ones = []
+    for trajectory in range(rules.tasks.num_trajectories):
+        with suppress(ValueError):
+            open_ones.append(rules.conversation(trajectory))
     episodes: list[Episode] = []
     while open_ones:
         _play_turn(engine, open_ones)

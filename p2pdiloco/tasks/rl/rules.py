@@ -44,6 +44,7 @@ def limits_of(spec: RunSpec) -> Limits:
         turns_max=rl.turns_max,
         answer_tokens_max=rl.answer_tokens_max,
         tokens_max=spec.data.sequence_length,
+        marks_answers=spec.needs_protocol_8 and bool(rl.code),
     )
 
 

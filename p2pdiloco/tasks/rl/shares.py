@@ -10,11 +10,11 @@ learning signal would never reach its next merge.
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, zip_longest
 from statistics import fmean
 
 from p2pdiloco.tasks.rl.episodes import Episode
-from p2pdiloco.tasks.rl.losses import Variant
+from p2pdiloco.tasks.rl.losses import Variant, advantages
 from p2pdiloco.tasks.rl.packing import Weighted, select
 from p2pdiloco.tasks.rl.step import Gradient
 
@@ -40,6 +40,14 @@ class ShareResult:
     """The mean over the steps that had a gradient."""
     num_failed: int = 0
     """Episodes whose environment gave no result."""
+    num_cut: int = 0
+    num_tokens: int = 0
+    """Generated tokens. This and what follows leave out the failed episodes."""
+    num_groups: int = 0
+    num_groups_alike: int = 0
+    """Groups whose rewards are all equal."""
+    scores: tuple[float | None, ...] = ()
+    """The mean of each reward function, or None if it gave nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +78,16 @@ class _Share:
     num_stepped: int = 0
     """Episodes in the parts that have been processed."""
 
-    def result(self) -> ShareResult:
+    def result(self, groups: Iterable[Sequence[Episode]]) -> ShareResult:
         num_tokens = sum(gradient.num_tokens for gradient in self.gradients)
         drifts = sum(gradient.drift * gradient.num_tokens for gradient in self.gradients)
         losses = [gradient.loss for gradient in self.gradients]
-        rewards = [episode.reward for episode in self.episodes if not episode.has_failed]
+        scored = [episode for episode in self.episodes if not episode.has_failed]
+        rewards = [episode.reward for episode in scored]
+        by_group = [[e.reward for e in group if not e.has_failed] for group in groups]
+        are_alike = [not any(advantages(each, "grpo")) for each in by_group if each]
+        columns = zip_longest(*(episode.scores for episode in scored))
+        scores = [[score for score in column if score is not None] for column in columns]
         return ShareResult(
             step=self.step,
             num_episodes=len(self.episodes),
@@ -84,6 +97,11 @@ class _Share:
             drift=drifts / max(1, num_tokens),
             loss=fmean(losses) if losses else 0.0,
             num_failed=len(self.episodes) - len(rewards),
+            num_cut=sum(episode.is_cut for episode in scored),
+            num_tokens=sum(episode.num_generated for episode in scored),
+            num_groups=len(are_alike),
+            num_groups_alike=sum(are_alike),
+            scores=tuple(fmean(each) if each else None for each in scores),
         )
 
 
@@ -160,7 +178,7 @@ class Shares:
     def take_ended(self) -> list[ShareResult]:
         """Returns the results of the non-empty shares that ended since the last call."""
         ended, self._ended = self._ended, []
-        return [share.result() for share in ended if share.episodes]
+        return [share.result(self._groups(share)) for share in ended if share.episodes]
 
     def _next(self) -> _Share | None:
         version = self._version

@@ -53,6 +53,7 @@ class Run:
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
             state=SimpleNamespace(
+                config=SimpleNamespace(rolls_out=False),
                 faulty={},
                 epoch=0,
                 registers=[FragmentProgress(0, Chain(0, ""))],
@@ -174,6 +175,14 @@ def test_the_average_is_scored_and_kept_in_place_of_the_newest_model(run: Run) -
     assert run.follow([3]).status().loss == 2
     scored, [anchor] = read_best(run.directory, [1])
     assert scored.is_average and anchor[0] == 2
+
+
+def test_an_rl_run_keeps_the_highest_reward_and_shows_no_loss(run: Run) -> None:
+    run.node.state.config.rolls_out = True
+    status = run.follow([0.75, 0.25, 0.5]).status()
+    assert (status.reward, status.best_reward) == (-0.5, -0.25)
+    assert [reward for _, reward in status.reward_curve[1:]] == [-0.75, -0.25, -0.5]
+    assert status.loss is status.best_loss is status.base_loss is None and not status.curve
 
 
 def test_a_full_disk_keeps_the_earlier_best(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

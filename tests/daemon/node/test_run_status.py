@@ -91,6 +91,7 @@ def first_peer(name: str = "someone") -> Reported:
             loss=2.5, best_loss=2, best_tokens=600, curve=curve
         ),
         accounts=lambda: [account],
+        rollouts=lambda: None,
         invite_name_of=lambda _: name,
     )
     run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]

@@ -14,6 +14,7 @@ from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diagnose
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.whole_run import LossJump
+from p2pdiloco_daemon.status.workers import Learning
 
 NO_FILE = (
     'the learner process ended: exit code 1; File "text.py", line 9, in read; open(path); ^^^^; '
@@ -69,6 +70,11 @@ EVENTS: dict[str, dict[str, Any]] = {
     "ordered": {"going_back_to": 40},
     "jumped": {"jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
     "diverged": {"jump": LossJump(loss=None, kept_version=40, kept_loss=2.0)},
+    "failing": {"learning": Learning(steps_unlearnt=5)},
+    "stale": {"learning": Learning(steps_unlearnt=5, reward=0.5, alike_share=0.5)},
+    "cut": {"learning": Learning(steps_unlearnt=5, reward=0, alike_share=1, cut_share=0.9)},
+    "equal": {"learning": Learning(steps_unlearnt=5, reward=0, alike_share=1, cut_share=0)},
+    "unlucky": {"learning": Learning(steps_unlearnt=4, reward=0, alike_share=1)},
     "short": {"poor_gain": SHORT},
     "paused": {"pause": Pause(cause="asked", until=None, sentence="Paused until 18:00.")},
     "stopping": {"is_stopping": True},
@@ -116,6 +122,11 @@ swarm old_driver           | training  | training gpu_unused           | driver 
 start old_driver           | starting  | starting                      | Starting
 swarm short                | training  | training little_gain          | 12 merges and 60 bits
 first short                | following | following little_gain         | unlikely to beat
+first failing              | following | following not_learning        | gives no reward
+first stale                | following | following not_learning        | too old
+first cut                  | following | following not_learning        | cuts off 90%
+first equal                | following | following not_learning        | the same reward
+first unlucky              | following | following                     | Following
 alone short                | isolated  | alone                         | No other node trains
 ending short               | finishing | finishing                     | the last work is merged
 swarm stopping dead        | stopping  | leaving                       | Leaving

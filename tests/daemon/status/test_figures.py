@@ -79,6 +79,7 @@ def test_figures_that_may_never_get_a_value_are_left_out() -> None:
 
 def test_every_note_names_fields_that_exist() -> None:
     shown = rows(replace(status(), overview=OVERVIEW)) | rows(status())
+    shown |= rows(replace(status(), overview=OVERVIEW, learning=None))
     shown |= rows(replace(status(), learning=None))
     for _, figure in declared(view.Status, Figure):
         assert not figure.note or shown[figure.label]["note"] != figure.fallback

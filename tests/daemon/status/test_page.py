@@ -275,6 +275,17 @@ def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
     expect(page.locator("#problems")).to_contain_text("No space left")
 
 
+def test_the_owner_of_an_rl_run_sees_each_reward_under_its_name(page: Page, node: Served) -> None:
+    curves = {f"rewards/{MARKUP}": [(0, 0.25), (1, 0.5)], "completions/cut": [(0, 1.0), (1, 0.75)]}
+    owner = first_peer().reporter.status()
+    node.shown = replace(owner, learning=view.Learning(reward=0.5, curves=curves))
+    names = page.locator("#rewards .legend span")
+    expect(names).to_have_text(
+        ["Held-out reward", "\N{EN DASH}", MARKUP, "0.5", "Answers cut off", "75 %"]
+    )
+    expect(page.locator("#rewards path")).to_have_count(2)
+
+
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
     running = replace(first_peer().reporter.status(), control=None)
     shows(page, node, running)

@@ -40,7 +40,8 @@ experts.imbalance experts.layers[].name experts.layers[].shares[] experts.num_ex
 experts.num_idle experts.num_layers experts.step experts.steps
 learner.held_out_accuracy learner.is_script
 learning.drift learning.dropped learning.episodes learning.learnt_from learning.reward
-learning.step
+learning.step learning.alike_share learning.answer_tokens learning.curves learning.cut_share
+learning.scores learning.steps_unlearnt
 learner.compute_queued_s learner.compute_s
 learner.device learner.evaluation_s learner.held_out_loss learner.last_error learner.loss
 learner.learning_rate
@@ -98,7 +99,7 @@ learning_rates.inner learning_rates.muon learning_rates.outer learning_rates.sou
 members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].words overview
 """
 OVERVIEW_KEYS = """
-evaluation.scorer
+evaluation.scorer evaluation.reward evaluation.best_reward evaluation.reward_curve[]
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump
@@ -114,6 +115,9 @@ OVERVIEW = whole_run.Overview(
         best_loss=2.0,
         best_tokens=70,
         curve=[(70, 2.0)],
+        reward=0.5,
+        best_reward=0.5,
+        reward_curve=[(70, 0.5)],
         accuracy=0.5,
         accuracy_curve=[(70, 0.5)],
         samples=[whole_run.Sample("2+2?", *[whole_run.Answer("4", is_cut=False)] * 2)],

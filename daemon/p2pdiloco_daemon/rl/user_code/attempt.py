@@ -25,7 +25,7 @@ class TrainerState:
 
 class Attempt:
     """One trajectory in the user's code. `step` and `finish` return {"reply": text or messages} or
-    {"reward": number}."""
+    {"reward": number}, the latter with each source's own, as text because JSON has no NaN."""
 
     def __init__(self, code: UserCode, row: Json, global_step: int) -> None:
         self._code = code
@@ -56,15 +56,18 @@ class Attempt:
         return self.finish() if is_done else self._reply(_words(observation, self._step))
 
     def finish(self) -> Json:
-        for function, weight in zip(
-            self._code.reward_funcs, self._code.reward_weights, strict=True
-        ):
-            self._add(_only(self._code.offer(function, self.batch()), function), weight, function)
+        code, of_steps = self._code, math.fsum(self._rewards)
+        scores = [
+            self._add(_only(code.offer(function, self.batch()), function), weight, function)
+            for function, weight in zip(code.reward_funcs, code.reward_weights, strict=True)
+        ]
+        scores += [of_steps] if self._step else []
         if get_reward := getattr(self._environment, "get_reward", None):
-            self._add(self._code.call(get_reward), 1.0, get_reward)
+            scores.append(self._add(code.call(get_reward), 1.0, get_reward))
         if not self._rewards:
             return {"reward": None}
-        return {"reward": math.fsum(self._rewards)}
+        shown = list(map(str, scores)) if code.follows_script else []
+        return {"reward": math.fsum(self._rewards), "rewards": shown}
 
     def batch(self) -> Json:
         """The keywords of a reward function, for a batch of one."""
@@ -117,13 +120,14 @@ class Attempt:
         self._messages += [_said(words)] if isinstance(words, str) else words
         return {"reply": words}
 
-    def _add(self, reward: Any, weight: float, source: Function) -> None:
+    def _add(self, reward: Any, weight: float, source: Function) -> float:
         if reward is None:
-            return
+            return math.nan
         is_number = hasattr(reward, "__float__") and getattr(reward, "ndim", 0) == 0
         if not is_number or not math.isfinite(reward):
             raise Misuse(f"gave the reward {reward!r:.80}; expected a finite number", source)
         self._rewards.append(weight * float(reward))
+        return float(reward)
 
 
 def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:

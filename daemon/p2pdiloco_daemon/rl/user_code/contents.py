@@ -41,6 +41,15 @@ class Contents(BaseModel):
     """Whether the file's call of TRL's trainer defines the task, as it does from protocol 8 on."""
 
 
+def reward_names(folder: Path) -> list[str]:
+    """Returns a distinct name for each of an episode's scores; none for a task without code."""
+    try:
+        names = Contents.model_validate_json((folder / CONTENTS_FILE).read_bytes()).rewards
+    except (OSError, ValueError):  # the task itself reports a damaged file
+        return []
+    return [f"{name} {i + 1}" if names.count(name) > 1 else name for i, name in enumerate(names)]
+
+
 def read_row(folder: Path, part: str, index: int) -> PromptRow:
     """Reads one row. Raises OSError or ValueError if the files are damaged."""
     with (folder / f"{part}.index").open("rb") as offsets:

@@ -18,6 +18,8 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import RlSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.environments import (
+    REWARD_MAX,
+    SCORES_MAX,
     Completion,
     Dialogue,
     Ended,
@@ -204,7 +206,10 @@ class _Dialogue:
             return self._failed(str(error))
         if reply.reply is not None:
             return Observed(reply.reply) if isinstance(reply.reply, str) else Replied(reply.reply)
-        return self._failed(NO_REWARD) if reply.reward is None else Ended(reply.reward)
+        if reply.reward is None:
+            return self._failed(NO_REWARD)
+        scores = map(float, reply.rewards[:SCORES_MAX])
+        return Ended(reply.reward, tuple(s if abs(s) <= REWARD_MAX else None for s in scores))
 
     def _failed(self, cause: str) -> Failed:
         self._failures.add(cause)

@@ -34,6 +34,11 @@ const REWARD_CHART = {
   unit: "reward",
   over: "steps of the swarm",
 };
+const RUN_REWARD_CHART = {
+  ...REWARD_CHART,
+  why: "Higher is better: the mean reward of the episodes that the members learn from, on the task’s own scale.",
+  empty: "The curve begins with the first merges.",
+};
 
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
 
@@ -56,7 +61,7 @@ export const chart = {
   },
 
   show(status) {
-    const evaluation = status.overview?.evaluation;
+    const evaluation = status.learning ? null : status.overview?.evaluation;
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
@@ -168,23 +173,53 @@ const lowChart = (id, read) => ({
   },
 
   draw() {
-    const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
-    if (!width || !height || !this.told) return;
-    const { points, what, over, limit } = this.told;
-    this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
-    this.svg.setAttribute("aria-label", `${what} over ${over}, ${points.length} points.`);
-    if (points.length < 2) {
-      fill(this.svg, [label(width / 2, height / 2, "middle", "Two evaluations are needed.")]);
-      return;
-    }
-    const scale = scaleFor(points, width, height, limit);
-    fill(this.svg, [
-      ...axes(scale, width, height, this.told),
-      curve(points, scale, "held-out"),
-      dot(points[points.length - 1], scale, "", 3.2),
-    ]);
+    if (this.told) drawLow(this.svg, this.told);
   },
 });
+
+function drawLow(target, told) {
+  const [width, height] = [target.clientWidth, target.clientHeight];
+  if (!width || !height) return;
+  const { points, what, over, limit } = told;
+  target.setAttribute("viewBox", `0 0 ${width} ${height}`);
+  target.setAttribute("aria-label", `${what} over ${over}, ${points.length} points.`);
+  if (points.length < 2) {
+    fill(target, [label(width / 2, height / 2, "middle", told.empty ?? "Two evaluations are needed.")]);
+    return;
+  }
+  const scale = scaleFor(points, width, height, limit);
+  fill(target, [
+    ...axes(scale, width, height, told),
+    curve(points, scale, "held-out"),
+    dot(points[points.length - 1], scale, "", 3.2),
+  ]);
+}
+
+const ROLLOUT_CURVES = {
+  "completions/tokens": { what: "Length of the answers", unit: "tokens" },
+  "completions/cut": { what: "Answers cut off", unit: "percent", limit: 100 },
+  "groups/without_variance": { what: "Groups without variance", unit: "percent", limit: 100 },
+};
+
+/** A small chart for the held-out reward, each reward function, and what tells why they move. */
+export function drawRewards({ learning, overview }) {
+  const charts = Object.entries(learning?.curves ?? {}).map(([tag, points]) => {
+    const told = ROLLOUT_CURVES[tag] ?? { what: tag.replace("rewards/", ""), unit: "reward" };
+    const scaled = known(points).map(([step, value]) => [step, value * (told.limit ?? 1)]);
+    return { ...told, points: scaled, over: REWARD_CHART.over, empty: "Two steps are needed." };
+  });
+  if (learning && overview) {
+    charts.unshift({ what: "Held-out reward", unit: "reward", over: RUN_CHART.over, points: known(overview.evaluation.reward_curve) });
+  }
+  byId("rewards-card").hidden = !charts.length;
+  setText("rewards-why", (learning && overview?.evaluation.problem) || "A group teaches something only if its rewards differ.");
+  const targets = charts.map(() => withAttributes(svg("svg"), { role: "img" }));
+  byId("rewards").replaceChildren(...charts.map(({ what, points, limit }, i) => {
+    const last = points.length ? `${brief.format(points.at(-1)[1])}${limit ? " %" : ""}` : NONE;
+    return el("div", "chart low", el("div", "legend", el("span", "", what), el("span", "at", last)), targets[i]);
+  }));
+  charts.forEach((told, i) => drawLow(targets[i], told));
+}
 
 /** How far apart the nodes are, where they mix with partners. */
 export const apart = lowChart("apart", ({ overview, disagreement: told }) => (overview || !told ? null : {
@@ -208,10 +243,10 @@ function precisionNote(all = []) {
 
 function wordsFor(status) {
   const { run, overview, learner } = status;
-  const words = { ...(overview ? RUN_CHART : status.learning ? REWARD_CHART : LOSS_CHART) };
+  const words = { ...(status.learning ? (overview ? RUN_REWARD_CHART : REWARD_CHART) : overview ? RUN_CHART : LOSS_CHART) };
   if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
   if (learner?.is_script) Object.assign(words, SCRIPT_WORDS);
-  if (overview && (overview.evaluation.problem || status.state === "finished")) words.empty = "No curve.";
+  if (overview && !status.learning && (overview.evaluation.problem || status.state === "finished")) words.empty = "No curve.";
   return { ...words, unit: inUnit(words.unit, run), over: inUnit(words.over, run), at: (x) => inUnit(words.at(x), run) };
 }
 

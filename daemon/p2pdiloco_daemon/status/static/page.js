@@ -3,7 +3,7 @@
 // Names and reasons come from peers. They enter the document as text nodes and attributes that
 // hold text, never as markup: nothing in this file parses a string as HTML.
 
-import { accuracy, apart, chart } from "./chart.js";
+import { accuracy, apart, chart, drawRewards } from "./chart.js";
 import { Connection } from "./connection.js";
 import { drawControls, startControls } from "./controls.js";
 import { drawEpisodes } from "./episodes.js";
@@ -351,6 +351,7 @@ function draw(status) {
   drawHeadline(status);
   drawResult(status);
   chart.show(status);
+  drawRewards(status);
   accuracy.show(status);
   experts.show(status);
   drawCard(status, "experts");

@@ -14,7 +14,7 @@ tools       Tools for the policy: a turn that calls one gets its result.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias, runtime_checkable
 
 from pydantic import JsonValue
@@ -23,6 +23,8 @@ from p2pdiloco.data.records import Message
 
 REWARD_MAX = 1e9
 """The largest magnitude of a reward."""
+SCORES_MAX = 16
+"""The reward functions whose own results are reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,8 @@ class Ended:
     """The trajectory is over."""
 
     reward: float
+    scores: tuple[float | None, ...] = field(default=(), compare=False)
+    """What each reward function gave, before its weight."""
 
 
 @dataclass(frozen=True, slots=True)

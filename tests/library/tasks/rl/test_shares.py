@@ -133,3 +133,15 @@ def test_no_more_shares_wait_than_may() -> None:
     for step in range(SHARES_MAX + 1):
         some.add(step, group(0, (1.0, 0.0), step=step))
     assert [lesson.step for lesson in some.take_ended()] == [0]
+
+
+def test_a_result_counts_what_the_owner_sees_without_the_failed_episodes() -> None:
+    mixed = [replace(e, scores=(e.reward, None), is_cut=not e.reward) for e in MIXED]
+    failed = [replace(e, has_failed=True) for e in group(2, (0.0, 0.0))]
+    some = shares()
+    some.add(5, [*mixed, *ALIKE, *failed])
+    for _ in range(H):
+        make_step(some)
+    [result] = some.take_ended()
+    assert (result.num_cut, result.num_tokens, result.scores) == (2, 24, (0.5, None))
+    assert (result.num_groups, result.num_groups_alike) == (2, 1)

@@ -6,11 +6,14 @@ from statistics import fmean
 
 from torch.nn import Module
 
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.devices import CPU
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.limits.worker_needs import CACHED_TRAJECTORIES, trajectory_bytes
 from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 
@@ -27,7 +30,11 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
     with open_rl_task(spec, files, held_out=True) as task:
         rules = rulebook_of(files.localized(spec), "evaluation", 0, task)
         rules = replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
-        limits = Limits(num_waiting_max=num_tasks)
-        engine = Engine(model.eval(), limits, time.monotonic, is_exact=spec.rolls_out_exactly)
-        episodes = play_step(engine, rules)
+        least = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
+        limits = Limits(cache_bytes=max(Limits().cache_bytes, least), num_waiting_max=num_tasks)
+        episodes = play_step(Engine(model.eval(), limits, time.monotonic, is_exact=False), rules)
+    if all(episode.has_failed for episode in episodes):
+        raise UserError(
+            "no held-out task has got a reward: its prompt is too long, or the code fails"
+        )
     return Played(fmean(e.reward for e in episodes), rules.tokenizer.decode(episodes[0].tokens))
