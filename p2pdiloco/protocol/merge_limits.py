@@ -31,6 +31,8 @@ NORM_HEADROOM_DENSE = 8.0
 NORM_FALL, NORM_RISE = 0.8, 2.0
 """From one merge to the next, the limit changes by a factor between these."""
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
+KEPT_LIMIT_PROTOCOL_VERSION = 8
+"""From here on, an rl step without any advantage leaves the limit as it is."""
 
 
 def subject_of(record: Record) -> str:
@@ -99,14 +101,18 @@ def next_norm_limit(norm: float, limit: float) -> float:
 
 
 def norm_limit_after(
-    parent: Record | None, density: float | None = None, is_final: bool = True
+    parent: Record | None,
+    density: float | None = None,
+    is_final: bool = True,
+    config: NodeConfig | None = None,
 ) -> float:
     """The limit of a merge of this density. A dense last one does not pass its headroom on."""
     if parent is None:
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    limit = next_norm_limit(parent.norm, before)
+    keeps = config and config.rolls_out and config.protocol_version >= KEPT_LIMIT_PROTOCOL_VERSION
+    limit = before if keeps and not parent.norm else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
 
@@ -133,7 +139,7 @@ def check_successor(parent: Record | None, record: Record, config: NodeConfig) -
     may_be_dense = config.adaptive if config.rolls_out else config.autoscales and record.is_final
     if record.density == DENSE and not may_be_dense:
         raise PeerError(f"{describe(record)} is dense, and no last merge")
-    if record.norm_limit != norm_limit_after(parent, record.density, record.is_final):
+    if record.norm_limit != norm_limit_after(parent, record.density, record.is_final, config):
         raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
     steps = counted_steps(record.contributors, config, bool(record.groups))
     limit = steps_limit(parent, record.contributors, config, bool(record.groups))

@@ -176,10 +176,11 @@ def rl_fine_tuning(has_adapter: bool) -> Recipe:
 
 def planned_rl(is_pretrained: bool) -> Recipe:
     """Since 0.4, the rounds follow the links, and a pretrained model's payloads are thinned where
-    they must be. The rest is kept whole, but out of the learner, which so stays on policy."""
+    they must be. The rest is kept whole, but out of the learner, which so stays on policy.
+    Without a warm-up, Adam's first updates often settle a policy on one answer."""
     planned: Recipe = {"sync.adaptive": True, "sync.rules": "0.4"}
     thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
-    return planned | thinned if is_pretrained else planned
+    return planned | thinned | {"inner.warmup_steps": 20} if is_pretrained else planned
 
 
 def script() -> Recipe:

@@ -9,7 +9,7 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.recipes import fine_tuning, for_rl
-from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.demo import reading_rewards
 from p2pdiloco_daemon.demo.reading_rewards import COLORS
@@ -32,7 +32,8 @@ _THINGS = ("hat", "car", "cup", "door", "bag", "ball", "book", "pen", "box", "co
 def reading_draft(checkpoint: str) -> RunSpec:
     """Answers are a few words, and steps are small, so that a CPU takes several a minute."""
     draft = fine_tuning("demo", checkpoint, DataSpec(), AdapterSpec(), SEQUENCE_LENGTH)
-    return for_rl(draft, code=CODE_FILE, prompts=PROMPTS_FILE, num_groups=6, answer_tokens_max=8)
+    draft = for_rl(draft, code=CODE_FILE, prompts=PROMPTS_FILE, num_groups=6, answer_tokens_max=8)
+    return draft.model_copy(update={"inner": InnerSpec(warmup_steps=10)})  # it has few steps
 
 
 def is_reading(run: RunSpec) -> bool:

@@ -44,7 +44,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         if most is not None and most < claimed - discounted:
             discounted = claimed - most
             reason = f"{discounted} tokens beyond its witnessed speed do not count; {reason}"
-    norm_limit = norm_limit_after(chain.head, round_.density, round_.is_final)
+    norm_limit = norm_limit_after(chain.head, round_.density, round_.is_final, config)
     record = Record(
         run_id=config.run_id,
         fragment=round_.id.fragment,

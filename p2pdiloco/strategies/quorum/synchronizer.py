@@ -360,7 +360,7 @@ class Synchronizer:
         if round_.upstream:
             return MergeGroup(round_.id, round_.parts, round_.density)
         round_.amendment = next_amendment(node, chain)
-        limit = norm_limit_after(chain.head, round_.density, round_.is_final)
+        limit = norm_limit_after(chain.head, round_.density, round_.is_final, node.config)
         limit = limit if node.config.is_robust else 0.0
         rate = amendment_of(round_.amendment).outer_learning_rate
         return MergeRound(round_.id, round_.parts, round_.density, limit, rate)

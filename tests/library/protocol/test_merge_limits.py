@@ -17,6 +17,7 @@ from p2pdiloco.protocol.merge_limits import (
     flaw_of,
     is_attested,
     next_norm_limit,
+    norm_limit_after,
     steps_limit,
 )
 
@@ -100,6 +101,18 @@ def test_a_record_keeps_the_limits_that_follow_from_its_parent() -> None:
 def test_the_norm_limit_follows_the_norms_slowly() -> None:
     assert next_norm_limit(0.0, 0.0) == 0
     assert [next_norm_limit(norm, 10.0) for norm in (0.0, 3.0, 10.0)] == [8.0, 12.0, 20.0]
+
+
+@pytest.mark.parametrize(
+    ("rolls_out", "protocol", "norm", "limit"),
+    [(True, 8, 0.0, 10.0), (True, 8, 0.1, 8.0), (True, 7, 0.0, 8.0), (False, 8, 0.0, 8.0)],
+)
+def test_an_rl_step_without_advantages_keeps_the_limit(
+    rolls_out: bool, protocol: int, norm: float, limit: float
+) -> None:
+    config = replace(CONFIG, rolls_out=rolls_out, protocol_version=protocol)
+    parent = replace(attested_record(), norm=norm, norm_limit=10.0)
+    assert norm_limit_after(parent, config=config) == limit
 
 
 def test_keys_of_one_member_do_not_vouch_for_each_others_steps() -> None:
