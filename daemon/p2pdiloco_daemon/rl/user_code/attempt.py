@@ -66,8 +66,8 @@ class Attempt:
             scores.append(self._add(code.call(get_reward), 1.0, get_reward))
         if not self._rewards:
             return {"reward": None}
-        shown = list(map(str, scores)) if code.follows_script else []
-        return {"reward": math.fsum(self._rewards), "rewards": shown}
+        shown = {"rewards": list(map(str, scores))} if code.follows_script else {}
+        return {"reward": math.fsum(self._rewards), **shown}
 
     def batch(self) -> Json:
         """The keywords of a reward function, for a batch of one."""
