@@ -6,7 +6,6 @@ one that the write budget does not allow waits in memory; any other is skipped.
 
 import asyncio
 import logging
-import shutil
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -25,6 +24,7 @@ from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.kept_states import RECORDS_MAX, KeptState, KeptStates, best_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 
 STATES_MAX = 8
 """Enough for ages from minutes to days, each about four times the last."""
@@ -154,7 +154,7 @@ class Keeper:
 
     def _num_places(self, num_kept: int) -> int:
         with disk_access(self._files.directory):
-            free_bytes = shutil.disk_usage(self._files.directory).free
+            free_bytes = free_disk_bytes(self._files.directory)
         num = num_places(self._num_bytes, free_bytes + num_kept * self._num_bytes)
         if not num and not self._lacks_room:
             logger.warning("too little of the disk is free to keep a state for `rollback`")

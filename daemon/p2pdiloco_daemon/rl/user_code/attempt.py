@@ -5,6 +5,7 @@ Values are JSON, as they cross the channel.
 
 import math
 import random
+import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -112,6 +113,8 @@ class Attempt:
         except MemoryError:
             raise
         except Exception as error:
+            if self._code.follows_script and _lacks_package(error):
+                raise
             result = {"error": str(error)}
         answers = {"tool_call_id": call["id"]} if "id" in call else {}
         return {"role": "tool", "name": name, "content": str(result), **answers}
@@ -146,6 +149,12 @@ def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
             differs = any(not math.isclose(a or 0, b or 0, abs_tol=1e-4) for a, b in pairs)
             if differs and random.getstate() == state:
                 yield name_of(function)
+
+
+def _lacks_package(error: Exception) -> bool:
+    """Whether an import has failed in a file, and not in code of the policy that a tool runs."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    return isinstance(error, ImportError) and not frame.f_code.co_filename.startswith("<")
 
 
 def _as_in_trl(messages: list[Json]) -> list[Json]:

@@ -251,6 +251,31 @@ def test_tools_and_environments_follow_trl(opened: Opener) -> None:
     assert dialogue.step(says("2")) == Ended(2 + 10 * 5 + 100 * 2)
 
 
+@pytest.mark.parametrize(("code", "outcome"), [("import absent", Replied), ("", Failed)])
+def test_a_tool_that_lacks_a_package_fails_unless_the_policy_has_asked_for_that(
+    opened: Opener, code: str, outcome: type
+) -> None:
+    source = '''
+        def run(code: str) -> None:
+            """Runs Python.
+
+            Args:
+                code: The program.
+            """
+            exec(code)
+            import absent
+
+        def reward(completions):
+            return [0]
+
+        tools = [run]
+    '''
+    task = opened(source, ({"prompt": [{"role": "user", "content": "Go."}]},), rules="0.4")
+    call = {"function": {"name": "run", "arguments": {"code": code}}}
+    message = {"role": "assistant", "content": "", "tool_calls": [call]}
+    assert isinstance(task.begin(0).step(Completion("", message, (1,))), outcome)
+
+
 @pytest.mark.parametrize(
     ("source", "cause"),
     [
