@@ -1,4 +1,4 @@
-"""The memory of a LoRA run on a model of Llama 3.1 8B's shape. Needs Linux and 50 GB of disk.
+"""The memory of a LoRA run on a model of Llama 3.1 8B's shape. Needs Linux and 60 GB of disk.
 
     python -m benchmarks.finetuning.eight_b FOLDER [ARM ...] [--layers 32]
 
