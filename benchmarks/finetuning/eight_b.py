@@ -45,6 +45,7 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.devices import AMPERE, MPS
 from p2pdiloco.models.fit import Device, Preferences, learner_bytes, plan_fit
 from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.spec import ModelSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
@@ -222,7 +223,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if not ((work := arguments.folder.absolute()) / "boot").exists():
         make_run(work, arguments.layers)
-    spec = signed_spec(work / "boot")
+    spec = signed_spec(work / "boot").model_copy(update={"model": ModelSpec(checkpoint="base")})
     layers = LlamaConfig.from_pretrained(work / "base").num_hidden_layers
     for arm in arguments.arms:
         if arm in EXPORTS:
