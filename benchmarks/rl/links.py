@@ -283,7 +283,7 @@ def main() -> None:
         f" 10 Mbit/s, in virtual time (`benchmarks/rl/links.py` says how). The goal is {GOAL}"
         " in the first row. It does not show what is learnt from a sample.\n\n"
     )
-    write(arguments.results, results, text + table(("arm", *heads), rows), {})
+    write(arguments.results, results, text + table(("arm", *heads), rows), {"arms": ARMS})
 
 
 if __name__ == "__main__":
