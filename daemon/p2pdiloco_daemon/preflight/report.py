@@ -280,7 +280,7 @@ def _end_line(end: EndFacts, unit: str) -> str:
 
 
 def _method_lines(method: Method) -> list[str]:
-    density = None if method.autoscales else method.density  # the plan chooses it
+    density = None if method.adaptive else method.density  # the plan chooses it
     share = f" ({float(f'{100 * density:.2g}'):g} % of the values)" if density else ""
     lines = [
         f"optimizer {method.optimizer}, codec {method.codec}{share}, merge {method.merge_rule}"
