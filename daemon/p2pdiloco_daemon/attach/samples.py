@@ -6,7 +6,7 @@ Its version counter would not, since writes through `.data` leave that as it is.
 from collections.abc import Iterable, Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pdiloco.models.fragment_tensors import local_shard
 from p2pdiloco.models.module_file import digest_of
@@ -15,22 +15,31 @@ SAMPLE_VALUES = 64
 
 
 class LastWeights:
-    """Tells whether trained tensors were written to since `note`. It has the version counters of
-    all, and samples of a few."""
+    """Tells whether a model's trained parameters were written to or replaced since `note`. It has
+    the version counters of all, and samples of a few."""
 
-    def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._tensors = [each for each in tensors if each.requires_grad]
-        self._sampled = few_of(self._tensors)
+    def __init__(self, model: nn.Module) -> None:
+        self._slots = [
+            (module._parameters, name, each)
+            for module in model.modules()
+            for name, each in module.named_parameters(recurse=False)
+            if each.requires_grad
+        ]
+        self._sampled = few_of([each for _, _, each in self._slots])
         self.note()
 
     def note(self) -> None:
-        self._versions = [each._version for each in self._tensors]
+        self._noted = self._versions()
         self._samples = [sample_of(each) for each in self._sampled]
 
     def have_changed(self) -> bool:
         pairs = zip(self._samples, map(sample_of, self._sampled), strict=True)
         are_same = all(torch.equal(before.cpu(), now.cpu()) for before, now in pairs)
-        return not are_same or self._versions != [each._version for each in self._tensors]
+        return not are_same or self._noted != self._versions()
+
+    def _versions(self) -> list[int | None]:
+        """None stands for a parameter that was replaced, as by `load_state_dict(assign=True)`."""
+        return [p._version if held.get(name) is p else None for held, name, p in self._slots]
 
 
 def few_of(tensors: Sequence[Tensor]) -> list[Tensor]:

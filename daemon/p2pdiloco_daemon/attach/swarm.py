@@ -143,7 +143,7 @@ class Swarm:
         except BaseException:
             self.close(linger=False)
             raise
-        self._last_weights = LastWeights(self._membership.state.values())
+        self._last_weights = LastWeights(model)
         self._tokens = StepTokens(model)
         self._tokens_max = self._membership.spec.step_tokens_max
         self._removals.append(self._tokens.stop)

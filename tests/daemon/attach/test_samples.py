@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from p2pdiloco_daemon.attach.samples import LastWeights
 
@@ -26,10 +27,21 @@ def copy_a_close_average_in(model: nn.Sequential) -> None:
         parameter.data.copy_(parameter.data * 1.0001)
 
 
-@pytest.mark.parametrize("write", [load_checkpoint, load_one_bias, copy_a_close_average_in])
+def assign_checkpoint(model: nn.Sequential) -> None:
+    model.load_state_dict(network().state_dict(), assign=True)
+
+
+def point_at_a_vector(model: nn.Sequential) -> None:
+    vector_to_parameters(parameters_to_vector(network().parameters()), model.parameters())
+
+
+@pytest.mark.parametrize(
+    "write",
+    [load_checkpoint, load_one_bias, copy_a_close_average_in, assign_checkpoint, point_at_a_vector],
+)
 def test_a_write_is_noticed_until_the_next_step(write: Callable[[nn.Sequential], None]) -> None:
     model = network()
-    last = LastWeights(model.parameters())
+    last = LastWeights(model)
     write(model)
     assert last.have_changed()
     last.note()
@@ -38,7 +50,7 @@ def test_a_write_is_noticed_until_the_next_step(write: Callable[[nn.Sequential],
 
 def test_evaluating_and_saving_change_nothing() -> None:
     model = network()
-    last = LastWeights(model.state_dict(keep_vars=True).values())
+    last = LastWeights(model)
     model(torch.randn(8, 4)).sum().backward()
     model.eval().cpu().state_dict()
     assert not last.have_changed()
