@@ -9,6 +9,7 @@ csv_rows        Reads rows from CSV and TSV as spreadsheets save them.
 dealt_stream    Reads the data blocks that `protocol.dealer` assigns to the learner.
 decoding        Decodes a byte stream: detects the encoding and normalizes line ends.
 examples        Turns records into examples, lazily and in file order.
+held_out        Chooses the rows to hold out, so that they are unseen and training loses little.
 hub             Finds a dataset's files with `datasets`, and opens them for streaming.
 image_decoding  Decodes an image file to upright 8-bit RGB, or says why it cannot be used.
 image_folders   Finds images in class folders, with or without folders for the splits.

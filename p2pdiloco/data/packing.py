@@ -32,17 +32,16 @@ def pack(
 ) -> Iterator[bytes]:
     """Yields windows of `length` + 1 tokens of `width` bytes each; the last may be shorter.
 
-    Each begins with the last token of the one before, so every token is a target once. Text that
-    fits one window is split, so that its last fifth can be held out.
+    Each begins with the last token of the one before, so every token is a target once.
     """
-    stride, rest, is_short = length * width, b"", True
+    stride, rest = length * width, b""
     for tokens in _joined(examples, tokenizer):
         text = rest + tokens.astype(f"<u{width}").tobytes()
         starts = range(0, len(text) - stride - width, stride)
         yield from [text[start : start + stride + width] for start in starts]
-        rest, is_short = text[len(starts) * stride :], is_short and not starts
-    cut = (len(rest) // width - 1) * 4 // 5 * width if is_short else 0
-    yield from (window for window in (rest[: cut + width], rest[cut:]) if len(window) > width)
+        rest = text[len(starts) * stride :]
+    if len(rest) > width:
+        yield rest
 
 
 def _joined(

@@ -70,9 +70,8 @@ class Preparation:
     def _records(self, meter: "_Meter", start: int = 0) -> Iterator[tuple[int, Record]]:
         report = self._report
         for index, record in read_sources(self._sources, self._data, report, meter.on_bytes, start):
-            if self.validation:
-                self.validation.note_copy(record, report)
-            yield index, record
+            if not (self.validation and self.validation.leaves_out(record, report)):
+                yield index, record
 
     def _resumed(
         self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_Meter"

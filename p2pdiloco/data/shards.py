@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, TypeVar, overload
 
 import numpy as np
 
+from p2pdiloco.data.held_out import DISTINCT_MIN, HELD_OUT_MAX, Copies, distinct, hold_out, spread
 from p2pdiloco.data.packing import pack
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.spool import Spool, row_offsets
@@ -45,9 +46,13 @@ SHARDS_MAX = 1024
 SHARD_EXAMPLES_MAX = (1 << 26) - 1
 """A stream's cursor has room for this many; `write_shards` stays well below it."""
 
-HELD_OUT_SHARE = 0.02
-HELD_OUT_MAX = 256
-"""Every node downloads the held-out examples and evaluates on them."""
+ALL_TRAINED_FILE = "all-trained.txt"
+"""Lies beside shards of which nothing is held out. As a file, it means nothing to older nodes."""
+
+ALL_TRAINED = (
+    "the data is too small or repetitive to spare examples, so all of it is trained on; the loss "
+    "is measured on training examples, and says nothing about others"
+)
 
 E = TypeVar("E")
 """The type that a shard's rows are read as."""
@@ -60,7 +65,8 @@ _WIDTHS = (1, 2, 4)
 
 @dataclass(frozen=True, slots=True)
 class ShardSummary:
-    """Counts of what was written. Examples, tokens and targets are those of the training shards."""
+    """Counts of what was written. Examples, tokens and targets are those of the training shards.
+    If none is held out, the held-out shard has training examples."""
 
     num_shards: int
     num_examples: int
@@ -72,6 +78,8 @@ class ShardSummary:
     tokens."""
     num_validation: int = 0
     """The examples in the owner's validation files, of which the held-out ones are a sample."""
+    num_copies: int = 0
+    """The examples that are left out because they repeat a held-out one."""
 
 
 class ShardFile(Sequence[E]):
@@ -176,14 +184,9 @@ def write_shards(
         with TemporaryFile(dir=folder) as file:
             given = None if validation is None else _sample(rows(validation), folder)
             spool = Spool(file, _within_limit(rows(examples), form, max_tokens))
-            if spool.num_rows < (1 if given else 2):
-                needed = "2 usable conversations" if form.has_mask else "3 tokens of text"
-                if max_tokens and not form.has_mask:
-                    needed = f"2 sequences of {sequence_length} tokens"
-                raise UserError(
-                    f"there is too little data: at least {needed} are needed, since a part is "
-                    f"held out to measure the loss{'; raise data.max_tokens' if max_tokens else ''}"
-                )
+            if not spool.num_rows:
+                advice = "raise data.max_tokens" if max_tokens else "at least 2 tokens are needed"
+                raise UserError(f"there is too little data for one example; {advice}")
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
                 summary = _deal(spool, form, Path(staging), given)
                 for path in sorted(Path(staging).iterdir()):
@@ -210,6 +213,9 @@ class _RowFormat:
 
     def is_row_size(self, num_bytes: int) -> bool:
         return self.num_tokens(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
+
+    def tokens_of(self, row: bytes) -> bytes:
+        return row[: self.width * self.num_tokens(len(row))]
 
     def encode(self, example: Example) -> bytes:
         tokens = example.tokens.astype(f"<u{self.width}")
@@ -256,22 +262,20 @@ def _sample(rows: Iterable[bytes], folder: Path) -> _Sample:
         spool = Spool(file, rows)
         if not spool.num_rows:
             raise UserError("data.eval_paths (--eval-data): at least 2 tokens of text are needed")
-        return _Sample(_spread(spool, min(HELD_OUT_MAX, spool.num_rows)), spool.num_rows)
-
-
-def _spread(spool: Spool, count: int) -> list[bytes]:
-    """Returns evenly spaced rows, in an order of which every prefix is spread too."""
-    strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])
-    return spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])
+        return _Sample(spread(spool, min(HELD_OUT_MAX, spool.num_rows)), spool.num_rows)
 
 
 def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
-    held_out, excluded = (given.rows, frozenset[bytes]()) if given else _hold_out(spool)
-    Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), held_out)
+    held_out = given.rows if given else hold_out(spool, form.tokens_of)
+    copies = Copies(() if given else held_out, form.tokens_of)
+    scored = held_out or distinct(spool, DISTINCT_MIN)
+    Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), scored)
+    if not held_out:
+        (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
     num_samples = min(SHARDS_MAX, -(-form.num_tokens(spool.num_bytes) // SHARD_TOKENS))
-    counts, size_max = list[tuple[int, int, int]](), max(map(len, held_out))
+    counts, size_max = list[tuple[int, int, int]](), max(map(len, scored))
     for index in range(num_samples):
-        if rows := [row for row in spool.sample(index, num_samples) if row not in excluded]:
+        if rows := [row for row in spool.sample(index, num_samples) if not copies.repeated_by(row)]:
             Shard.write(folder / shard_name(len(counts)), (form.width, form.has_mask), rows)
             counts.append((len(rows), *form.count(rows)))
             size_max = max(size_max, *map(len, rows))
@@ -284,22 +288,5 @@ def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -
         num_targets=num_targets,
         example_tokens_max=form.num_tokens(size_max),
         num_validation=given.num_rows_in_all if given else 0,
+        num_copies=0 if given else spool.num_rows - num_examples - len(held_out),
     )
-
-
-def _hold_out(spool: Spool) -> tuple[list[bytes], frozenset[bytes]]:
-    """Returns the held-out rows, and the rows of which no copy is trained on.
-
-    The two differ only if all rows are equal. Rows that are repeated so often that training would
-    lose more than twice the held-out share are passed over.
-    """
-    candidates = _spread(spool, max(1, min(HELD_OUT_MAX, round(spool.num_rows * HELD_OUT_SHARE))))
-    copies = Counter(filter(frozenset(candidates).__contains__, spool))
-    chosen, num_lost = set[bytes](), 0
-    for row in sorted(dict.fromkeys(candidates), key=copies.__getitem__):
-        if chosen and num_lost + copies[row] > 2 * HELD_OUT_SHARE * spool.num_rows:
-            break
-        chosen.add(row)
-        num_lost += copies[row]
-    held_out = [row for row in dict.fromkeys(candidates) if row in chosen]
-    return held_out, frozenset(chosen if num_lost < spool.num_rows else ())

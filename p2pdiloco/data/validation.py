@@ -59,11 +59,11 @@ class Validation:
             )
         return left
 
-    def note_copy(self, record: Record, report: DataReport) -> None:
-        """Warns if a record of the training data is one of ours."""
+    def leaves_out(self, record: Record, report: DataReport) -> bool:
+        """Returns whether a record of the training data is one of ours, and reports it if so."""
         if origin := self._origins.get(_digest(record)):
-            what = "a row that is trained on is also held out, which flatters the held-out loss"
-            report.warn(what, f"{record.origin} = {origin}")
+            report.skip("a copy of a row in data.eval_paths", f"{record.origin} = {origin}")
+        return bool(origin)
 
     def examples(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
         """Yields the examples, in the format of the training data."""

@@ -195,6 +195,7 @@ def _write_data(
         sample_targets=tokenizer.decode(first.tokens[first.is_target]),
         validation_files=validation.report if validation else None,
         num_validation=written.num_validation,
+        num_copies=written.num_copies,
     )
     return draft.task or kind, facts, length if is_own else written.example_tokens_max
 

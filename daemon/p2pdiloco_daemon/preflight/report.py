@@ -7,6 +7,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.shards import ALL_TRAINED
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
@@ -46,6 +47,8 @@ class DataFacts(BaseModel):
     validation_files: DataReport | None = None
     """Those of `data.eval_paths`. The held-out examples are then a sample of their examples."""
     num_validation: int = 0
+    num_copies: int = 0
+    """The examples that are left out because they repeat a held-out one."""
 
 
 class ImageFacts(BaseModel):
@@ -372,7 +375,7 @@ def _text_lines(data: DataFacts) -> list[str]:
             f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out; "
             f"{data.num_tokens:,} tokens, loss on {data.num_targets:,}"
         ),
-        *_validation_lines(data),
+        *_held_out_lines(data),
         f"first example: {_quoted(data.sample)}",
     ]
     if data.sample_targets != data.sample:
@@ -380,9 +383,13 @@ def _text_lines(data: DataFacts) -> list[str]:
     return lines
 
 
-def _validation_lines(data: DataFacts) -> list[str]:
+def _held_out_lines(data: DataFacts) -> list[str]:
+    if not data.num_held_out:
+        return [ALL_TRAINED]
     if data.validation_files is None:
-        return []
+        return [f"left out: {data.num_copies:,} more that repeat held-out ones"] * bool(
+            data.num_copies
+        )
     count = f"{data.num_validation:,} example{'s' * (data.num_validation > 1)}"
     if data.num_held_out < data.num_validation:
         count = f"an even sample of the {count}"

@@ -19,7 +19,7 @@ from pyarrow import parquet
 from p2pdiloco.data import examples, preparation
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.shards import Shard, write_shards
+from p2pdiloco.data.shards import ALL_TRAINED_FILE, Shard, write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -99,7 +99,8 @@ def interrupt(data: DataSpec, num_examples: int) -> None:
 
 
 def num_tokens_written() -> int:
-    return sum(len(row.tokens) for path in Path("shards").iterdir() for row in Shard(path))
+    pattern = "train-*" if Path("shards", ALL_TRAINED_FILE).exists() else "*"
+    return sum(len(row.tokens) for path in Path("shards").glob(pattern) for row in Shard(path))
 
 
 def files(kind: str, **keys: Any) -> DataSpec:
@@ -172,7 +173,7 @@ def test_the_total_of_the_progress_follows_max_tokens() -> None:
 
 def test_too_small_a_limit_is_named() -> None:
     with pytest.raises(UserError, match=r"raise data\.max_tokens"):
-        prepare(files("texts", max_tokens=300))
+        prepare(files("texts", max_tokens=200))
 
 
 def test_too_large_a_file_is_refused_unread() -> None:

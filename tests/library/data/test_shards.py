@@ -13,7 +13,7 @@ from token_builders import small_tokenizer
 
 from p2pdiloco.data.examples import to_examples
 from p2pdiloco.data.records import DataReport, Document, Example
-from p2pdiloco.data.shards import Shard, ShardSummary, write_shards
+from p2pdiloco.data.shards import ALL_TRAINED_FILE, Shard, ShardSummary, write_shards
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.data.tokenizer import byte_tokenizer
 from p2pdiloco.errors import StoreError, UserError
@@ -70,13 +70,49 @@ def test_equal_data_gives_equal_files(tmp_path: Path) -> None:
         assert path.read_bytes() == (tmp_path / "b" / path.name).read_bytes()
 
 
-@pytest.mark.parametrize(("distinct", "copies"), [(2, 1), (3, 100), (500, 2)])
+@pytest.mark.parametrize(("distinct", "copies"), [(1, 1), (5, 40), (20, 1), (20, 100), (199, 2)])
+def test_small_data_is_all_trained_on_and_says_so(
+    tmp_path: Path, distinct: int, copies: int
+) -> None:
+    summary = write(tmp_path, list(range(distinct)) * copies)
+    assert (summary.num_examples, summary.num_held_out) == (distinct * copies, 0)
+    assert sorted(numbers(Shard(tmp_path / HELD_OUT_SHARD))) == list(range(distinct))
+    assert (tmp_path / ALL_TRAINED_FILE).exists()
+
+
+@pytest.mark.parametrize(("distinct", "copies"), [(200, 1), (250, 20), (500, 2)])
 def test_no_copy_of_a_held_out_chat_is_trained_on(
     tmp_path: Path, distinct: int, copies: int
 ) -> None:
     summary = write(tmp_path, list(range(distinct)) * copies)
-    assert summary.num_examples >= distinct * copies / 2
+    assert summary.num_examples >= 0.96 * distinct * copies
+    assert summary.num_copies == summary.num_held_out * (copies - 1)
     assert set(numbers(trained(tmp_path))).isdisjoint(numbers(Shard(tmp_path / HELD_OUT_SHARD)))
+    assert not (tmp_path / ALL_TRAINED_FILE).exists()
+
+
+def test_a_chat_that_is_repeated_among_others_is_trained_on(tmp_path: Path) -> None:
+    write(tmp_path, [*range(20), *[999] * 10, *range(20, 990)])
+    assert numbers(trained(tmp_path)).count(999) == 10
+
+
+def test_no_chat_that_begins_or_continues_a_held_out_one_is_trained_on(tmp_path: Path) -> None:
+    whole = np.random.default_rng(0).integers(256, size=(300, 128))
+    whole[:, :40] = 7  # a system message
+    chats = (Example(each[:n], np.arange(n) > 50) for each in whole for n in (60, 91, 128))
+    assert write_shards(chats, "chat", small_tokenizer(), 128, tmp_path).num_held_out > 9
+    held_out = {each.tokens[:60].tobytes() for each in Shard(tmp_path / HELD_OUT_SHARD)}
+    assert held_out.isdisjoint(each.tokens[:60].tobytes() for each in trained(tmp_path))
+
+
+def test_held_out_text_is_unseen_though_its_copy_is_cut_elsewhere(tmp_path: Path) -> None:
+    text = np.random.default_rng(0).integers(256, size=100_000)
+    files = (Example(part, part >= 0) for part in (text, text[20_100:]))
+    summary = write_shards(files, "text", byte_tokenizer(), 512, tmp_path)
+    seen = b"".join(each.tokens.tobytes() for each in trained(tmp_path))
+    assert summary.num_held_out > 2 and summary.num_tokens > 0.95 * 180_000
+    for window in Shard(tmp_path / HELD_OUT_SHARD):
+        assert not any(window.tokens[i : i + 64].tobytes() in seen for i in range(0, 449, 32))
 
 
 @pytest.mark.parametrize("size", [1, 6, 7, 14, 15, 90])
@@ -85,13 +121,13 @@ def test_every_token_of_text_is_a_target_once(tmp_path: Path, size: int) -> None
     documents = iter([Document(text.decode(), ""), Document("!", "")])
     _, examples = to_examples(documents, DataSpec(sequence_length=8), None, tokenizer, DataReport())
     assert write_shards(examples, "text", tokenizer, 8, tmp_path).example_tokens_max <= 9
-    windows = [*trained(tmp_path), *Shard(tmp_path / HELD_OUT_SHARD)]
+    windows = trained(tmp_path)
     assert sorted(t for window in windows for t in window.tokens[1:]) == sorted(text[1:] + b"\n\n!")
 
 
 def test_too_little_or_too_much_data_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="at least 2"):
-        write(tmp_path, [1])
+        write(tmp_path, [])
     with patch("p2pdiloco.data.shards.TOKENS_MAX", 99), pytest.raises(UserError, match="than 99"):
         write(tmp_path)
 

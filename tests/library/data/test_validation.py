@@ -10,10 +10,11 @@ import datasets
 import pytest
 
 from p2pdiloco.data import preparation, validation
+from p2pdiloco.data.held_out import HELD_OUT_MAX
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.shards import HELD_OUT_MAX, Shard, write_shards
+from p2pdiloco.data.shards import Shard, write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -21,7 +22,7 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD
 
 TEMPLATE = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
 TEMPLATE += "{% if add_generation_prompt %}assistant: {% endif %}"
-COPY = "a row that is trained on is also held out, which flatters the held-out loss"
+COPY = "a copy of a row in data.eval_paths"
 
 
 @pytest.fixture(autouse=True)
@@ -90,7 +91,7 @@ def test_the_files_are_held_out_and_all_other_data_is_trained_on(form: str) -> N
     made = Prepared("val")
     assert (made.trained, made.held_out) == (rendered(range(100)), rendered(range(100, 130)))
     assert not any("test data" in line for line in made.validation_report.lines())
-    assert COPY not in made.report.warnings
+    assert COPY not in made.report.skipped
 
 
 def test_plain_text_is_held_out_whole() -> None:
@@ -120,11 +121,11 @@ def test_rows_beyond_the_limit_are_reported(monkeypatch: pytest.MonkeyPatch) -> 
     assert "all after the first 5 rows" in made.validation_report.skipped
 
 
-def test_rows_in_both_are_named_and_still_trained_on() -> None:
+def test_rows_in_both_are_named_and_not_trained_on() -> None:
     as_csv(chats(range(98, 110)))
     made = Prepared("val")
-    assert made.trained == rendered(range(100))
-    first, second = made.report.warnings[COPY].places
+    assert made.trained == rendered(range(98))
+    first, second = made.report.skipped[COPY].places
     assert first.startswith("train.jsonl, line 99 = val, ") and "line 100 = " in second
 
 
@@ -136,7 +137,7 @@ def test_copies_are_named_after_an_interruption_too(monkeypatch: pytest.MonkeyPa
     tokenizer = load_tokenizer("bytes", Path("template.jinja"))
     _, examples = Preparation(data, None, tokenizer, Path(), DataReport(), segments).examples()
     assert len(list(islice(examples, 70))) == 70 and any(segments.iterdir())
-    assert Prepared(name, segments=segments).report.warnings[COPY].count == 3
+    assert Prepared(name, segments=segments).report.skipped[COPY].count == 3
 
 
 def test_a_validation_file_in_the_training_folder_is_not_trained_on() -> None:
