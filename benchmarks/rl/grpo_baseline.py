@@ -1,11 +1,13 @@
 """`trl.GRPOTrainer` with the model, adapter, optimizer, prompts, tools and rewards of a run."""
 
 import json
+import math
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from datasets import Dataset
@@ -18,6 +20,9 @@ from p2pdiloco.models.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import loss_rules_of, rl_of
 from p2pdiloco_daemon.rl.user_code.conventions import UserCode
+
+MICRO_BATCH = 4
+"""A CPU takes a batch faster in such parts, which have less padding. The gradient is the same."""
 
 
 @dataclass
@@ -47,11 +52,14 @@ def train(
     exec(code.read_text(), vars(module))
     task = UserCode(module)
     set_seed(spec.seed)
+    batch = rl.num_groups * rl.group_size // spec.sync.inner_steps
+    micro_batch = math.gcd(batch, MICRO_BATCH)
     settings = GRPOConfig(
         output_dir=str(code.parent / "grpo"),
         max_steps=num_generations * spec.sync.inner_steps,
-        per_device_train_batch_size=rl.num_groups * rl.group_size // spec.sync.inner_steps,
-        steps_per_generation=spec.sync.inner_steps,
+        per_device_train_batch_size=micro_batch,
+        gradient_accumulation_steps=batch // micro_batch,
+        steps_per_generation=spec.sync.inner_steps * batch // micro_batch,
         num_generations=rl.group_size,
         max_completion_length=spec.data.sequence_length,  # of all turns, with the tools' results
         generation_kwargs={"max_new_tokens": rl.answer_tokens_max},
@@ -92,7 +100,9 @@ def train(
         ),
         callbacks=[progress],
     )
-    trainer.train()
+    # As on a GPU, the head then scores only the answers, and not prompts and padding too.
+    with patch("trl.trainer.utils._use_triton", return_value=True):
+        trainer.train()
     cpu_s = progress.cpu_s[spec.sync.inner_steps - 1 :: spec.sync.inner_steps]
     model = trainer.accelerator.unwrap_model(trainer.model, keep_fp32_wrapper=False)  # no autocast
     model = model.float().merge_and_unload()
