@@ -5,6 +5,8 @@ adapters          LoRA by `peft`: only the adapter is trained, merged and sent.
 checkpoint        Loads pretrained checkpoints from a folder or the Hugging Face hub.
 config_sizes      Reads a model's sizes from the config in a spec, without transformers.
 devices           The table of what each kind of device computes best with.
+earlier           Finds the result of an earlier training: a checkpoint or a PEFT adapter.
+earlier_weights   Loads an earlier adapter: into a run's own, or merged into its base.
 experts           Finds the parts of a mixture of experts, by transformers 5's conventions.
 fit               Plans a learner's precision, micro-batch and gradient checkpointing.
 four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.

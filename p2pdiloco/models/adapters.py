@@ -111,7 +111,7 @@ def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:
 
 def adapts_an_end(model: PreTrainedModel, spec: AdapterSpec) -> bool:
     """Whether the targets name the embedding or the head of a language model."""
-    return any(_is_named(name, target) for name in _ends(model) for target in spec.targets)
+    return any(_is_named(name, target) for name in ends_of(model) for target in spec.targets)
 
 
 def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
@@ -161,7 +161,7 @@ def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str
 def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str]) -> _Targets:
     """Resolves the spec's targets itself, since peft ignores a misspelt one if another matches."""
     stacks = stack_names(model)
-    layers = _layers_below(model, head) + ([] if head else _ends(model))
+    layers = _layers_below(model, head) + ([] if head else ends_of(model))
     names = layers + [_holder(name) for name in stacks]
     for target in spec.targets:
         if not any(_is_named(name, target) for name in names):
@@ -199,7 +199,8 @@ def _layers_below(model: PreTrainedModel, head: Sequence[str]) -> list[str]:
     return [name for name in linear_layers(model) if name.partition(".")[0] not in head]
 
 
-def _ends(model: PreTrainedModel) -> list[str]:
+def ends_of(model: PreTrainedModel) -> list[str]:
+    """The names of the embedding and the head."""
     ends = (model.get_input_embeddings(), model.get_output_embeddings())
     return [name for name, module in model.named_modules() if module in ends]
 

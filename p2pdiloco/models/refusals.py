@@ -13,6 +13,7 @@ from pathlib import Path
 from transformers import PretrainedConfig
 
 from p2pdiloco.errors import install_command
+from p2pdiloco.models.earlier import ADAPTER_CONFIG, model_below
 from p2pdiloco.models.four_bit import is_4bit, quantization_of
 
 _WEIGHTS = "model*.safetensors"
@@ -53,16 +54,23 @@ def objection_to_path(path: Path) -> str | None:
             f"has a Git LFS pointer in place of {pointer}; run `git lfs install` and "
             "`git lfs pull` in that folder"
         )
+    if below := model_below(path):
+        return f"has its model further down; name {below}"
     return objection_to_files(files, _base_of_adapter(path))
 
 
 def objection_to_files(files: Collection[str], base: str | None = None) -> str | None:
     """Returns the objection to a folder or repository of these files; `base` is an adapter's."""
-    if "adapter_config.json" in files:
+    if ADAPTER_CONFIG in files and matching(files, _WEIGHTS):
+        return (
+            f"has a whole model and an adapter's {ADAPTER_CONFIG}, and does not tell whether the "
+            "two are merged; move the adapter's files to a folder of their own, and name the one "
+            "that you mean"
+        )
+    if ADAPTER_CONFIG in files:
         return (
             f"is an adapter, not a whole model; name its base{f' {base!r}' if base else ''}, or "
-            "merge the two first, as peft's merge_and_unload does, and `p2pdiloco export` without "
-            "--adapter"
+            "go on from it with `p2pdiloco new --model` and this name"
         )
     if matching(files, _WEIGHTS):
         return None

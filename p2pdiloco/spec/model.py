@@ -52,3 +52,5 @@ class AdapterSpec(Section):
     """Names of the layers to adapt, such as "q_proj". Left out: all linear layers but the head."""
     freeze_a: bool = False
     """Train only the B matrices, whose mean is exact: for many members, or unlike data."""
+    start: str | None = added(None)
+    """An earlier LoRA adapter of this rank to go on from: a folder, or a name on the hub."""

@@ -280,7 +280,10 @@ class RunSpec(Section):
     @property
     def needs_protocol_8(self) -> bool:
         """Whether the draft uses something that release 0.3.0 does not have."""
-        return bool(self.sync.wait_for or self.outer.trend_decay) or self.sync.rules != "0.3"
+        start = self.adapter and self.adapter.start
+        return (
+            bool(self.sync.wait_for or self.outer.trend_decay or start) or self.sync.rules != "0.3"
+        )
 
     @property
     def can_autoscale(self) -> bool:

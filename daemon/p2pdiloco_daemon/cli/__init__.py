@@ -8,6 +8,7 @@ directories      The default directories, and the notes of which peers were star
 doctor           `p2pdiloco doctor [INVITE]`: checks whether this machine can take part.
 draft_text       Renders a draft as TOML, in a short form and in one with every key.
 drafts           Builds a draft from the options `--model` and `--data`.
+earlier          Resolves a `--model` that is the result of an earlier training.
 export           `p2pdiloco export DIR`: writes the model as a Hugging Face checkpoint.
 finish           `p2pdiloco finish`: ends the run, at once or after a cool-down.
 forked           The entry point of a forked command: ORDER_FD OUTPUT_FD SUPERVISOR_FD.

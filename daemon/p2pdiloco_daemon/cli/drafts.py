@@ -48,12 +48,12 @@ def checkpoint_of(model: str, base: Path | None) -> str:
     """Returns the value of model.checkpoint for `model`."""
     folder = os.path.expanduser(model)
     if os.path.isdir(folder):
-        return _seen_from(base, model)
+        return seen_from(base, model)
     if model.endswith(".gguf"):
         raise UserError(
             f"--model {model}: GGUF cannot be trained; name the checkpoint that it was made from"
         )
-    if os.path.exists(folder) or (hub_name := _hub_name(model)) is None:
+    if os.path.exists(folder) or (hub_name := hub_name_in(model)) is None:
         raise UserError(
             f"--model {model}: expected a folder with config.json, or a name on the hub"
         )
@@ -97,7 +97,7 @@ def rl_draft(
     for key, path in files.items():
         if not os.path.exists(os.path.expanduser(path)):
             raise UserError(f"--{key} {path}: no such file")
-    keys = {key: _seen_from(base, path) for key, path in files.items()}
+    keys = {key: seen_from(base, path) for key, path in files.items()}
     return for_rl(pretrained, **keys)
 
 
@@ -115,11 +115,11 @@ def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) ->
     """Returns the table [data]. A single owner/name that is no file is a dataset on the hub."""
     missing = [name for name in names if not _exists(name)]
     if missing:
-        dataset = _hub_name(missing[0]) or ""
+        dataset = hub_name_in(missing[0]) or ""
         if len(names) == 1 and not is_own and "/" in dataset and not _FILE_ENDING.search(dataset):
             return DataSpec(source="datasets", dataset=dataset)
         raise UserError(f"--data {missing[0]}: no such file or folder")
-    paths = tuple(_seen_from(base, name) for name in names)
+    paths = tuple(seen_from(base, name) for name in names)
     return DataSpec(source="own" if is_own else "files" if paths else "kjv", paths=paths)
 
 
@@ -129,7 +129,7 @@ def eval_paths_of(names: Sequence[str], base: Path | None) -> tuple[str, ...]:
         raise UserError(
             f"--eval-data {missing[0]}: no such file or folder; it takes files on this machine"
         )
-    return tuple(_seen_from(base, name) for name in names)
+    return tuple(seen_from(base, name) for name in names)
 
 
 def _exists(pattern: str) -> bool:
@@ -137,13 +137,13 @@ def _exists(pattern: str) -> bool:
     return os.path.exists(expanded) or any(glob.iglob(expanded, recursive=True))
 
 
-def _hub_name(text: str) -> str | None:
+def hub_name_in(text: str) -> str | None:
     """Extracts a hub name from the name itself or the URL of its page."""
     name = _HUB_URL.sub("", text.strip())
     return name if _HUB_NAME.fullmatch(name) else None
 
 
-def _seen_from(base: Path | None, name: str) -> str:
+def seen_from(base: Path | None, name: str) -> str:
     if any("\ud800" <= character <= "\udfff" for character in name):
         raise UserError(f"the path {name!r} is not UTF-8, which a spec must be; rename it")
     if name.startswith(("/", "~")):

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.cli.drafts import (
     suggests_vision,
     vision_draft,
 )
+from p2pdiloco_daemon.cli.earlier import find_start
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
 _DEFAULT_END = (
@@ -65,8 +66,8 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
     model = parser.add_mutually_exclusive_group()
     model.add_argument(
         "--model",
-        help="pretrained model to fine-tune: a name on the Hugging Face hub or a folder "
-        "(default: a new model)",
+        help="pretrained model to fine-tune: a name on the Hugging Face hub or a folder; also a "
+        "PEFT adapter or a trainer's output folder, to go on from (default: a new model)",
     )
     model.add_argument(
         "--preset",
@@ -187,12 +188,13 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
             "unknown; use --end-tokens"
         )
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
-    draft = _rl_draft(arguments) if is_rl else _draft(arguments)
+    start = find_start(arguments)
+    draft = start.applied_to((_rl_draft if is_rl else _draft)(start.arguments))
     if arguments.max_tokens:
         draft = _with_max_tokens(draft, arguments.max_tokens)
     if arguments.eval_data:
         draft = _with_eval_data(draft, arguments.eval_data, arguments.file.parent)
-    end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), []
+    end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), start.notes
     if arguments.model and not is_rl and end == EndSpec():
         end = end if arguments.own_data else EndSpec(epochs=FINE_TUNING_EPOCHS)
         notes.append(_DEFAULT_END if end.epochs else _NO_END)

@@ -25,7 +25,9 @@ from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 
 STEM_CHARS_MAX = 40
 
-_SUBJECT = re.compile(r"(task|model\.|end\.|rl\.(code|prompts)|data\.(?!sequence_length|augment))")
+_SUBJECT = re.compile(
+    r"(task|model\.|adapter\.start|end\.|rl\.(code|prompts)|data\.(?!sequence_length|augment))"
+)
 """The keys that the options set. Any other may be edited in the file."""
 
 

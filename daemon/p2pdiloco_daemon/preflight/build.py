@@ -76,6 +76,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed)
+        inputs.load_start(model)
     config = presets.config_table(model) if draft.model.checkpoint else None
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:

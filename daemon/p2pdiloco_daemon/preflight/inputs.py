@@ -3,7 +3,7 @@
 from functools import cached_property
 from pathlib import Path
 
-from transformers import PreTrainedTokenizerBase
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.paths import locate
 from p2pdiloco.data.preparation import Preparation
@@ -11,6 +11,7 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.checkpoint import load_config
+from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 
 
@@ -59,6 +60,14 @@ class Inputs:
         return Preparation(
             draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
         )
+
+    def load_start(self, model: PreTrainedModel) -> None:
+        """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""
+        if start := self.draft.adapter and self.draft.adapter.start:
+            from p2pdiloco.models.earlier_weights import start_from  # peft takes a second
+
+            folder = adapter_folder(self._folder_or_hub_name(start))
+            start_from(model, folder, str(self.model.checkpoint), self.warnings.append)
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
         """Loads the checkpoint's tokenizer. Every file of 0.1.0 has tokenizer = "bytes", so that

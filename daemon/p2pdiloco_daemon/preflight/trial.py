@@ -159,8 +159,10 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
             expected = task.probe(model)
         if spec.data_format == "chat":
             _warn_of_untrained_ends(inputs, model)
+    untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
     set_weights(model, spec, genesis_anchors(directory, spec))
-    difference = require_same_logits(model, task.probe(model), expected)
+    logits = task.probe(model) if untrained is None else untrained
+    difference = require_same_logits(model, logits, expected)
     step = _take_step(built, task.files, model, room, precision)
     if spec.traits.rolls_out:
         if (held := precision if precision in HALVES else room.precision) != "float32":

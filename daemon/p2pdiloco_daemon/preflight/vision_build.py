@@ -37,6 +37,8 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     model = _original(inputs, vision.with_classes(config, classes))
     logits = probes.probe_image_logits(model, processing.size)
     if draft.adapter:
+        if draft.adapter.start:
+            raise UserError("adapter.start is for language models; name the merged classifier")
         vision.adapt(model, draft.adapter, draft.seed)
     genesis = write_states(draft, model, vision.merged_buffers(model), directory)
     vision.save_untrained_classifier(model, draft, files)

@@ -1,0 +1,126 @@
+"""Finds the result of an earlier training: a checkpoint in a tool's folders, or a PEFT adapter.
+
+It imports no torch, and reads only settings and the names of tensors.
+"""
+
+import json
+import math
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.spec import AdapterSpec
+
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+
+_LORA_MATRIX = re.compile(r".*?([^.]+)(\.base_layer)*\.lora_([AB]\.weight|embedding_[AB])")
+_KEEPS_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
+"""Values of `init_lora_weights`. With others, such as PiSSA, peft changes the base on loading."""
+_VARIANTS = ("use_dora", "rank_pattern", "layer_replication", "alora_invocation_tokens")
+
+
+def model_below(folder: Path) -> Path | None:
+    """Returns the model in a folder that has none at its top: a trainer's best or else its last
+    checkpoint, or the current snapshot in the hub's cache."""
+    if _has_model(folder):
+        return None
+    steps = {
+        int(step[1]): path
+        for path in folder.glob("checkpoint-*")
+        if (step := re.fullmatch(r"checkpoint-([0-9]+)", path.name)) and _has_model(path)
+    }
+    if steps:
+        last = steps[max(steps)]
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            best = json.loads((last / "trainer_state.json").read_bytes())["best_model_checkpoint"]
+            return steps[int(re.findall("[0-9]+", best)[-1])]
+        return last
+    with suppress(OSError, ValueError):
+        if _has_model(main := folder / "snapshots" / (folder / "refs/main").read_text().strip()):
+            return main
+    snapshots = [path for path in folder.glob("snapshots/*") if _has_model(path)]
+    return max(snapshots, key=os.path.getmtime, default=None)
+
+
+def adapter_folder(source: str) -> Path:
+    """Returns the folder of an adapter, which is downloaded if `source` is a name on the hub."""
+    if not (folder := Path(os.path.expanduser(source))).is_dir():
+        from huggingface_hub import snapshot_download  # imported late: most commands do without
+
+        try:
+            wanted = [ADAPTER_CONFIG, ADAPTER_WEIGHTS, "tokenizer*"]
+            folder = Path(snapshot_download(source, allow_patterns=wanted))
+        except Exception as error:  # whichever HTTP library the hub client uses
+            raise UserError(
+                f"the adapter {source} is no folder, and the hub does not give it: "
+                f"{one_line(error)}"
+            ) from error
+    if not (folder / ADAPTER_WEIGHTS).is_file():
+        raise UserError(
+            f"the adapter {source} has no {ADAPTER_WEIGHTS}. An adapter_model.bin is pickled, "
+            "which can run code; if you trust it, load it with peft and save_pretrained it"
+        )
+    return folder
+
+
+def adapter_config(folder: Path) -> dict[str, Any]:
+    """Returns the adapter's settings. Raises UserError."""
+    try:
+        return dict(json.loads((folder / ADAPTER_CONFIG).read_bytes()))
+    except (OSError, ValueError, TypeError) as error:
+        raise UserError(f"{folder / ADAPTER_CONFIG} cannot be read: {one_line(error)}") from error
+
+
+def base_of(folder: Path) -> str:
+    """Returns the checkpoint that an adapter names: a folder, or else a name on the hub. A relative
+    path may start at the working directory, at the adapter's folder, or above that."""
+    name = str(adapter_config(folder).get("base_model_name_or_path") or "")
+    roots = [Path(), folder, *Path(os.path.abspath(folder)).parents] if name else []
+    for path in (root / os.path.expanduser(name) for root in roots):
+        if os.path.isfile(path / "config.json"):
+            return str(path)
+    if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*)?", name):
+        raise UserError(
+            f"the adapter in {folder} needs its base {name!r:.200}, which is not on this machine; "
+            f"set base_model_name_or_path in its {ADAPTER_CONFIG} to the base's folder or its "
+            "name on the hub"
+        )
+    return name
+
+
+def as_lora(folder: Path) -> AdapterSpec | None:
+    """Returns the table [adapter] of a run that can go on training this adapter. None if it is
+    more than plain LoRA of one rank, such as DoRA or one that has a whole head."""
+    config = adapter_config(folder)
+    matrices = [_LORA_MATRIX.fullmatch(name) for name in tensor_names(folder)]
+    is_lora = config.get("peft_type") == "LORA" and not any(map(config.get, _VARIANTS))
+    if not (is_lora and config.get("init_lora_weights", True) in _KEEPS_THE_BASE and all(matrices)):
+        return None
+    try:
+        rank = config["r"]
+        alpha = config["lora_alpha"] * (math.sqrt(rank) if config.get("use_rslora") else 1.0)
+        targets = sorted({each[1] for each in matrices if each})
+        return AdapterSpec(rank=rank, alpha=alpha, targets=tuple(targets))
+    except (KeyError, TypeError, ValueError) as error:
+        raise UserError(f"{folder / ADAPTER_CONFIG} has no valid r and lora_alpha") from error
+
+
+def tensor_names(folder: Path) -> list[str]:
+    """Lists the adapter's tensors. Raises UserError."""
+    try:
+        with safe_open(folder / ADAPTER_WEIGHTS, "numpy") as file:
+            return list(file.offset_keys())
+    except (OSError, SafetensorError) as error:
+        raise UserError(
+            f"the adapter in {folder} is damaged or incomplete ({one_line(error)}); download or "
+            "copy it again"
+        ) from error
+
+
+def _has_model(folder: Path) -> bool:
+    return any(os.path.isfile(folder / name) for name in ("config.json", ADAPTER_CONFIG))

@@ -1,0 +1,88 @@
+"""Loads an earlier PEFT adapter: into a run's own adapter, or merged into its base."""
+
+import shutil
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+from peft import PeftConfig, PeftModel, get_peft_model
+from safetensors import SafetensorError
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models import checkpoint
+from p2pdiloco.models.adapters import ends_of
+from p2pdiloco.models.earlier import adapter_config, as_lora, tensor_names
+from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.probes import num_embeddings
+from p2pdiloco.models.skeleton import load_skeleton
+
+_MERGE = "`p2pdiloco new --model ADAPTER --adapter none` merges it into its base"
+
+
+@torch.no_grad()
+def start_from(
+    model: PreTrainedModel, folder: Path, base: str, warn: Callable[[str], None]
+) -> None:
+    """Sets the model's new adapter so that it computes what the one in `folder` does. Layers that
+    only the new one adapts keep their first weights."""
+    if as_lora(folder) is None:
+        raise UserError(f"adapter.start: {folder} is more than plain LoRA; {_MERGE}")
+    revision = adapter_config(folder).get("revision")
+    if revision and not Path(base).is_dir() and revision != checkpoint.checkpoint_folder(base).name:
+        warn(f"adapter.start was trained on revision {revision} of {base}, which may differ")
+    earlier = _adapted(load_skeleton(base, lambda _: None), folder).get_base_model()
+    ours = dict(model.named_parameters())
+    for name, value in earlier.named_parameters():
+        layer, is_matrix, half = name.partition(".lora_")
+        if not is_matrix:
+            continue
+        if name not in ours or ours[name].shape != value.shape:
+            raise UserError(
+                f"adapter.start has {layer} in a form for which the run's adapter has no place; "
+                f"give adapter.rank and adapter.targets the values that `new` writes, or {_MERGE}"
+            )
+        before, now = (each.get_submodule(layer).scaling["default"] for each in (earlier, model))
+        ours[name].copy_(value * (before / now if "B." in half else 1))
+
+
+def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, to: Path) -> None:
+    """Writes the checkpoint `base` with the adapter in `folder` added, its tokenizer and its
+    licence."""
+    config, words = checkpoint.load_config(base), load_tokenizer(tokenizer)
+    kind = checkpoint.auto_class(config)
+    model = checkpoint.load_weights(kind, base, config, precision, "cpu", lambda _: None)
+    if len(words) > num_embeddings(model):  # the adapter brings the rows of its added tokens
+        model.resize_token_embeddings(len(words), mean_resizing=False)
+    has_an_end = any(f".{end}." in name for end in ends_of(model) for name in tensor_names(folder))
+    if has_an_end and not adapter_config(folder).get("ensure_weight_tying"):
+        checkpoint.untie(model)  # merging into one of two tied tensors would change both
+    try:
+        merged = _adapted(model, folder).merge_and_unload()
+    except (AttributeError, NotImplementedError, ValueError) as error:  # such as a tuned prompt
+        raise UserError(
+            f"the adapter in {folder} cannot be merged into its base ({one_line(error)}); name "
+            f"the base, {base}"
+        ) from error
+    merged.save_pretrained(to)
+    save_tokenizer(words, to)
+    for path in checkpoint.checkpoint_folder(base).iterdir():
+        if path.is_file() and path.name.lower().startswith(("readme", "licen", "notice")):
+            shutil.copyfile(path, to / path.name)
+
+
+def _adapted(model: PreTrainedModel, folder: Path) -> PeftModel:
+    """Loads the adapter whole. peft only warns of tensors that find no layer."""
+    try:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            adapted = get_peft_model(model, PeftConfig.from_pretrained(str(folder)))
+            loaded = adapted.load_adapter(str(folder), "default", torch_device="cpu")
+        if astray := [*loaded.unexpected_keys, *loaded.missing_keys]:
+            raise ValueError(f"only one of the two has {astray[0]}")
+    except (KeyError, RuntimeError, SafetensorError, TypeError, ValueError) as error:
+        raise UserError(
+            f"the adapter in {folder} does not fit its base: {one_line(error)}"
+        ) from error
+    return adapted
