@@ -11,7 +11,7 @@ experts           Finds the parts of a mixture of experts, by transformers 5's c
 fit               Plans a learner's precision, micro-batch and gradient checkpointing.
 four_bit          A frozen base with 4-bit linear layers, by bitsandbytes.
 fragment_tensors  Reads and writes a model's tensors as fragments: flat float32 vectors.
-frozen_ends       Keeps the embedding and the head of a 4-bit base in little memory.
+frozen_ends       Keeps frozen matrices in 16 bits where they are multiplied in float32.
 image_processing  An image processor in two halves that together match `pipeline`.
 loader            The one place where a model is made, with the hub's kernels off.
 module_file       The file that describes a model that members build in their own scripts.

@@ -26,9 +26,9 @@ from transformers.utils import GENERATION_CONFIG_NAME, cached_file
 
 from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
-from p2pdiloco.models.accelerators import float_type, traits_of
+from p2pdiloco.models.accelerators import float_type, has_native_bf16, traits_of
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.frozen_ends import compute_in_float32
+from p2pdiloco.models.frozen_ends import compute_in_float32, widen_products
 from p2pdiloco.models.loader import load_model, unmapped_files
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
@@ -153,6 +153,8 @@ def load_weights(
         compute_in_float32(model)
     elif is_packed:
         four_bit.cast_others(model, dtype)
+    if precision == "bf16" and device == "cpu" and not has_native_bf16(torch.device(device)):
+        widen_products(model)
     trim(model)
     require_whole(model, source, found, warn, new_modules)
     return model.train()

@@ -1,6 +1,7 @@
-"""Keeps the embedding and the head of a 4-bit base in little memory.
+"""Keeps frozen matrices in 16 bits where they are multiplied in float32, or on the host.
 
-They are not quantized, and at 8 B each has a quarter of the bytes of all other layers together.
+In a 4-bit base these are the embedding and the head. They are not quantized, and at 8 B each has a
+quarter of the bytes of all other layers together.
 
 Shapes: H hidden, V vocabulary.
 """
@@ -13,7 +14,10 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 BLOCK_VALUES = 1 << 24
-"""The values of the head that exist in float32 at once."""
+"""The values of a matrix that exist in float32 at once."""
+
+WIDENED_ROWS_MIN = 32
+"""Fewer inputs are multiplied in bf16 before the weights would be widened."""
 
 
 def compute_in_float32(model: PreTrainedModel) -> None:
@@ -23,11 +27,19 @@ def compute_in_float32(model: PreTrainedModel) -> None:
     if type(head) is torch.nn.Linear:
         embedding = model.get_input_embeddings()
         embedding.register_forward_hook(_widen_output)
-        head.forward = partial(_apply_head, head)  # type: ignore[method-assign]
+        head.forward = partial(_apply_widened, head)  # type: ignore[method-assign]
         narrow = {embedding.weight, head.weight}
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.is_floating_point() and not (tensor in narrow or hasattr(tensor, "quant_state")):
             tensor.data = tensor.data.float()
+
+
+def widen_products(model: PreTrainedModel) -> None:
+    """Makes the frozen linear layers of a bf16 model multiply in float32. For a CPU without bf16,
+    torch has only a plain loop for their backward pass, which takes a hundred times as long."""
+    for layer in model.modules():
+        if type(layer) is torch.nn.Linear:
+            layer.forward = partial(_apply_rounded, layer)  # type: ignore[method-assign]
 
 
 def keep_embedding_on_host(model: PreTrainedModel) -> None:
@@ -58,21 +70,30 @@ def _widen_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:
     return output.float()
 
 
-def _apply_head(head: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
-    logits_v: Tensor = _BlockProduct.apply(hidden_h.float(), head.weight)  # type: ignore[no-untyped-call]
-    return logits_v if head.bias is None else logits_v + head.bias
+def _apply_widened(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
+    output_v: Tensor = _BlockProduct.apply(hidden_h.float(), layer.weight)  # type: ignore[no-untyped-call]
+    return output_v if layer.bias is None else output_v + layer.bias
+
+
+def _apply_rounded(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
+    is_short = hidden_h.numel() < WIDENED_ROWS_MIN * layer.in_features
+    if layer.weight.requires_grad or (is_short and not hidden_h.requires_grad):
+        return torch.nn.Linear.forward(layer, hidden_h)
+    return _apply_widened(layer, hidden_h).to(layer.weight.dtype)
 
 
 class _BlockProduct(torch.autograd.Function):
     """Multiplies by a frozen matrix, which both passes widen a block of rows at a time."""
 
     @staticmethod
+    @torch.autocast("cpu", enabled=False)
     def forward(context: Any, hidden_h: Tensor, weight_vh: Tensor) -> Tensor:
         context.num_rows = max(1, BLOCK_VALUES // weight_vh.shape[1])
         context.blocks = torch.split(weight_vh.detach(), context.num_rows)
         return torch.cat([hidden_h @ block.float().T for block in context.blocks], -1)
 
     @staticmethod
+    @torch.autocast("cpu", enabled=False)
     def backward(context: Any, *gradients: Tensor) -> tuple[Any, None]:
         parts = zip(torch.split(gradients[0], context.num_rows, -1), context.blocks, strict=True)
         return sum(part @ block.float() for part, block in parts), None

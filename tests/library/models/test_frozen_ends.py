@@ -1,12 +1,15 @@
 """An embedding and a head that stay in 16 bits compute as their float32 copies do."""
 
 import copy
+from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from tiny_checkpoint import tiny_model
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pdiloco.models import frozen_ends
+from p2pdiloco.models import checkpoint, frozen_ends
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.spec import AdapterSpec
 
@@ -40,3 +43,33 @@ def test_only_an_embedding_of_its_own_leaves_the_model(is_tied: bool) -> None:
     frozen_ends.keep_embedding_on_host(model)
     assert len(list(model.parameters())) == count - (not is_tied)
     assert torch.equal(model(tokens).logits, expected)
+
+
+class _Products(TorchDispatchMode):
+    """Notes the type of each product with a matrix that is no adapter's."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.types: set[torch.dtype] = set()
+
+    def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten.mm.default and min(*args[0].shape, *args[1].shape) > 8:
+            self.types.add(args[0].dtype)
+        return func(*args, **kwargs or {})
+
+
+def test_a_cpu_without_bf16_multiplies_a_bf16_base_in_float32(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tiny_model().save_pretrained(tmp_path)
+    tokens, gradients = torch.arange(40).view(2, 20), []
+    for is_native in (True, False):
+        monkeypatch.setattr(checkpoint, "has_native_bf16", lambda _, has=is_native: has)
+        model = checkpoint.load_checkpoint(str(tmp_path), "bf16")
+        add_adapter(model, AdapterSpec(), seed=0)
+        trained = [each for each in model.parameters() if each.requires_grad]
+        with _Products() as products, torch.autocast("cpu", torch.bfloat16):
+            found = torch.autograd.grad(model(tokens, labels=tokens).loss, trained)
+        assert products.types == {torch.bfloat16 if is_native else torch.float32}
+        gradients.append(torch.cat([each.flatten() for each in found]))
+    assert (gradients[0] - gradients[1]).norm() < 0.02 * gradients[0].norm()
