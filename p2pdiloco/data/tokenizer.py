@@ -10,7 +10,13 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import numpy.typing as npt
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
+from transformers import (
+    AutoTokenizer,
+    PretrainedConfig,
+    PreTrainedTokenizerBase,
+    PreTrainedTokenizerFast,
+)
+from transformers.utils import cached_file
 
 from p2pdiloco.errors import UserError, one_line
 
@@ -21,11 +27,25 @@ _ADVICE = 'set data.tokenizer to a folder or hub name that has the model\'s toke
 
 
 def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrainedTokenizerBase:
-    """Loads "bytes", a folder or a hub name. Code that comes with a tokenizer is never run."""
+    """Loads "bytes", a folder or a hub name, to split text as its tokenizer.json says. Code that
+    comes with a tokenizer is never run."""
     tokenizer = byte_tokenizer() if source == "bytes" else _load_pretrained(source)
     if chat_template is not None:
         tokenizer.chat_template = _read_template(chat_template)
     return tokenizer
+
+
+def auto_tokenizer(source: str, config: PretrainedConfig | None = None) -> PreTrainedTokenizerBase:
+    """Loads what AutoTokenizer gives: often a class that has rules of its own for splitting, and
+    takes only the vocabulary from tokenizer.json."""
+    with _loading(source) as name:
+        return AutoTokenizer.from_pretrained(name, config=config, trust_remote_code=False)
+
+
+def tokenizer_in_file(source: str) -> Tokenizer | None:
+    """Loads tokenizer.json alone, as programs without transformers do; None if there is none."""
+    with _loading(source) as name:
+        return Tokenizer.from_file(path) if (path := _rules_file(name)) else None
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
@@ -98,17 +118,36 @@ class UnknownTokens:
 
 
 def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
-    try:
-        with _as_utf8(source) as name:
-            tokenizer = AutoTokenizer.from_pretrained(name, trust_remote_code=False)
-    except Exception as error:  # The tokenizers library raises a bare Exception for a bad file.
-        cause = one_line(error)
-        raise UserError(f"no tokenizer can be loaded from {source} ({cause}); {_ADVICE}") from error
+    tokenizer = guessed = auto_tokenizer(source)
+    with _loading(source) as name:
+        if type(guessed) is not PreTrainedTokenizerFast and _rules_file(name):
+            tokenizer = PreTrainedTokenizerFast.from_pretrained(name)
+            for key, token in guessed.special_tokens_map.items():  # some are the class's defaults
+                if tokenizer.backend_tokenizer.token_to_id(token) is not None:
+                    setattr(tokenizer, key, token)
     # From a config.json alone, transformers builds special tokens and at most a word separator.
     ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()
     if len(ordinary - set(tokenizer.all_special_tokens)) < 2:
         raise UserError(f"{source} has no tokenizer files, or their vocabulary is empty; {_ADVICE}")
     return tokenizer
+
+
+def _rules_file(name: str) -> str | None:
+    options = {"local_files_only": True, "_raise_exceptions_for_connection_errors": False}
+    path: str | None = cached_file(
+        name, "tokenizer.json", _raise_exceptions_for_missing_entries=False, **options
+    )
+    return path
+
+
+@contextmanager
+def _loading(source: str) -> Iterator[str]:
+    try:
+        with _as_utf8(source) as name:
+            yield name
+    except Exception as error:  # The tokenizers library raises a bare Exception for a bad file.
+        cause = one_line(error)
+        raise UserError(f"no tokenizer can be loaded from {source} ({cause}); {_ADVICE}") from error
 
 
 @contextmanager

@@ -37,19 +37,34 @@ class Outcome:
     """The members who asked to be named; only the first peer knows them."""
 
 
+def lineage_of(origin: Origin) -> dict[str, Any]:
+    """Returns the licence, language and base model, as a card's metadata. For a checkpoint that is
+    not from the hub, such as an earlier export, the base model is the one on its own card."""
+    card = origin.text_of(CARD_FILE) or ""
+    inherited = _metadata_of(card) if card.lstrip().startswith("---") else {}
+    lineage = {key: inherited[key] for key in _INHERITED if inherited.get(key)}
+    base = origin.repository or inherited.get("base_model")
+    base = base[0] if isinstance(base, list) and len(base) == 1 else base
+    is_on_hub = isinstance(base, str) and re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", base)
+    return lineage | ({"base_model": base} if is_on_hub else {})
+
+
 def write_card(
-    folder: Path, spec: RunSpec, origin: Origin, outcome: Outcome, base: str | None
+    folder: Path,
+    spec: RunSpec,
+    origin: Origin,
+    outcome: Outcome,
+    base: str | None,
+    system: str | None = None,
 ) -> None:
     """Writes the card. `base` is the checkpoint as the owner named it."""
-    base_card = origin.text_of(CARD_FILE) or ""
-    inherited = _metadata_of(base_card) if base_card.lstrip().startswith("---") else {}
-    if base_card:
+    if base_card := origin.text_of(CARD_FILE):
         (folder / BASE_CARD_FILE).write_text(base_card, encoding="utf-8", newline="")
-    metadata = {key: inherited[key] for key in _INHERITED if inherited.get(key)}
+    metadata = lineage_of(origin)
     library = next((_LIBRARIES[n] for n in _LIBRARIES if any(folder.glob(n))), "pytorch")
-    if origin.repository:
-        relation = "adapter" if library == "peft" else "finetune"
-        metadata |= {"base_model": origin.repository, "base_model_relation": relation}
+    if "base_model" in metadata:
+        fits_it = library == "peft" and origin.repository
+        metadata["base_model_relation"] = "adapter" if fits_it else "finetune"
     if spec.traits.pipeline_tag:
         metadata["pipeline_tag"] = spec.traits.pipeline_tag
     head = ModelCardData(library_name=library, tags=["p2pdiloco"], **metadata).to_yaml()
@@ -59,6 +74,7 @@ def write_card(
         f"# {spec.name}",
         f"Trained with p2pdiloco, and exported by its version {version('p2pdiloco')}.",
         "\n".join(f"- **{name}:** {value}" for name, value in facts),
+        *([_system_section(system)] if system else []),
         f"## Settings\n\n```toml\n{chr(10).join(_settings(spec))}\n```",
         f"## Members\n\n{_members(outcome.members)}",
     ]
@@ -73,6 +89,11 @@ def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
     yield f"{spec.traits.unit.title()}s", f"{count}, in {outcome.num_merges:,} merges"
     yield "Held-out reward" if spec.traits.rolls_out else "Held-out loss", outcome.held_out
+
+
+def _system_section(system: str) -> str:
+    fence = "```" + max(re.findall("`+", system), key=len, default="")
+    return f"## System message\n\nIt was trained with this one:\n\n{fence}text\n{system}\n{fence}"
 
 
 def _data(spec: RunSpec) -> str:

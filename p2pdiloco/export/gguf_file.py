@@ -4,10 +4,11 @@ The package `gguf` has the format, the names of the tensors and the quantizer. T
 list of architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from math import prod
 from pathlib import Path
+from typing import Any
 
 import gguf
 import torch
@@ -20,8 +21,8 @@ from transformers.pytorch_utils import Conv1D
 from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
-from p2pdiloco.export.gguf_vocabulary import add_vocabulary
-from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, write_modelfile
+from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp
+from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, rendered, write_modelfile
 from p2pdiloco.export.settings import editing, has_tokenizer
 from p2pdiloco.export.tensor_names import joined
 from p2pdiloco.models.checkpoint import load_checkpoint, loading
@@ -63,9 +64,14 @@ def write_gguf(
     kind: str,
     merged: tuple[PreTrainedModel, BlocksOf] | None = None,
     progress: Progress = lambda *_: None,
+    *,
+    lineage: Mapping[str, Any] | None = None,
+    system: str | None = None,
+    texts: Sequence[str] = (),
 ) -> list[str]:
     """Writes `name`-`kind`.gguf and the Modelfiles, from the export in `source`. That needs no
-    weights if they are given as `merged`. `progress` hears 0 first. Returns warnings."""
+    weights if they are given as `merged`. `progress` hears 0 first. `lineage` is in the terms of
+    a model card, and the tokens are compared on `texts`. Returns warnings."""
     (model, blocks_of), tokenizer = (
         merged or (_load(source), in_memory),
         load_tokenizer(str(source)),
@@ -78,6 +84,7 @@ def write_gguf(
     def write(types: Mapping[str, GGMLQuantizationType]) -> list[str]:
         writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
         writer.add_name(name)
+        _add_lineage(writer, lineage or {})
         writer.add_file_type(_TYPES[kind][1])
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         _add_sizes(writer, config)
@@ -93,7 +100,9 @@ def write_gguf(
     except NotConvertibleError as error:
         message = f"this model cannot be written as GGUF: {error}; {_ADVICE}"
         raise NotConvertibleError(message) from error
-    warnings = write_modelfile(path, tokenizer, settings)
+    warnings = write_modelfile(path, tokenizer, settings, system)
+    chat = tokenizer.chat_template and rendered(tokenizer, system, 2)
+    warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
     if config is not model.config:
         warnings.append(
             "the GGUF file has the text model alone, without towers for images or sound"
@@ -129,6 +138,17 @@ def _with_adapter_merged(source: Path) -> PreTrainedModel:
                 "this run's adapter is not for a model that generates; leave out --gguf"
             )
     return model.merge_and_unload()
+
+
+def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
+    for key in ("license", "license_name", "license_link"):
+        if value := lineage.get(key):
+            text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+            writer.add_string(f"general.{key.replace('_', '.')}", text)
+    if base := lineage.get("base_model"):
+        writer.add_base_model_count(1)
+        writer.add_base_model_name(0, base)
+        writer.add_base_model_repo_url(0, f"https://huggingface.co/{base}")
 
 
 def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:

@@ -1,6 +1,6 @@
 """Writes a tokenizer in GGUF's terms.
 
-One that llama.cpp would apply differently is refused.
+One whose kind llama.cpp lacks is refused. Smaller differences are looked for in the run's examples.
 """
 
 import json
@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from gguf import GGUFWriter, TokenType
+from tokenizers import Tokenizer, normalizers
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.errors import NotConvertibleError
+from p2pdiloco.export.same_tokens import difference
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
 _REST = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -64,6 +66,32 @@ def add_vocabulary(
         writer.add_chat_template(template)
 
 
+def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[str]) -> list[str]:
+    """Returns a warning if llama.cpp would split one of the texts differently. It normalizes
+    nothing, and finds added tokens as they are spelt, without the white space around them."""
+    parts = json.loads(tokenizer.backend_tokenizer.to_str())
+    model, is_pieces = parts["model"], parts["model"].get("byte_fallback")
+    for token in parts["added_tokens"]:
+        token |= dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
+    split = None if is_pieces else _name_of_split(parts["pre_tokenizer"], bool(model["merges"]))
+    model["ignore_merges"] = split == "llama-bpe"
+    parts |= {"normalizer": None, "pre_tokenizer": split and parts["pre_tokenizer"]}
+    theirs = Tokenizer.from_str(json.dumps(parts))
+    if is_pieces:
+        prefix = [normalizers.Prepend("▁")] if _adds_space(tokenizer) else []
+        theirs.normalizer = normalizers.Sequence([*prefix, normalizers.Replace(" ", "▁")])
+    cause = "; it puts a space (▁) at the start and after each special token, or at neither"
+    found = difference(tokenizer, theirs, texts, "llama.cpp")
+    return [warning + (cause if is_pieces else "") for warning in found]
+
+
+def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether llama.cpp is to put a space at the start and after each special token. It cannot do
+    one without the other, and in a chat the second counts more."""
+    before = (tokenizer.eos_token or "") if tokenizer.chat_template else ""
+    return "▁" in "".join(tokenizer.tokenize(f"{before}a")).removeprefix(before)
+
+
 def _add_sentencepiece(
     writer: GGUFWriter,
     tokenizer: PreTrainedTokenizerBase,
@@ -77,7 +105,7 @@ def _add_sentencepiece(
     writer.add_tokenizer_model("llama")
     writer.add_tokenizer_pre("default")
     writer.add_token_scores([-float(ranks.get(token, len(merges))) for token in tokens])
-    writer.add_add_space_prefix(tokenizer.tokenize("a")[0].startswith("▁"))
+    writer.add_add_space_prefix(_adds_space(tokenizer))
     for index, token in enumerate(tokens):
         if re.fullmatch("<0x[0-9A-F]{2}>", token):
             kinds[index] = TokenType.BYTE

@@ -7,11 +7,13 @@ puts around the turns of a short conversation, and is checked on a longer one.
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from jinja2 import TemplateError
 from transformers import GenerationConfig, PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat import end_of_turn_ids
 
 FOUR_BITS = "q4_k_m"
 """The type of llama-quantize that Ollama's own models have."""
@@ -57,12 +59,18 @@ class Frame:
 
 
 def write_modelfile(
-    weights: Path, tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
+    weights: Path,
+    tokenizer: PreTrainedTokenizerBase,
+    settings: GenerationConfig,
+    system: str | None = None,
 ) -> list[str]:
     """Writes the Modelfile beside the GGUF file, and one for that file in 4 bits. Returns
     warnings."""
-    template, warnings = _template(tokenizer) if tokenizer.chat_template else ("{{ .Prompt }}", [])
+    # A Modelfile has no escapes, and its parser drops what is not printable. A template has them.
+    is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
+    template, warnings = _template(tokenizer, None if is_plain else system)
     lines = [f'TEMPLATE """{template}"""'] if template else []
+    lines += [f'SYSTEM """{system}"""'] if is_plain else []
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.strip() and '"' not in stop]
     for key in ("temperature", "top_k", "top_p", "min_p"):
@@ -81,8 +89,10 @@ def in_four_bits(weights: Path) -> tuple[Path, Path]:
 
 
 def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig) -> list[int]:
+    """Returns the tokens that end an answer, with the likeliest ones first."""
     own = settings.eos_token_id
-    ends = [tokenizer.eos_token_id, *([own] if isinstance(own, int) else own or [])]
+    ends = [tokenizer.eos_token_id, *end_of_turn_ids(tokenizer)]
+    ends += [own] if isinstance(own, int) else own or []
     return [token for token in dict.fromkeys(ends) if token is not None and token < len(tokenizer)]
 
 
@@ -91,24 +101,47 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
     template does."""
     if tokenizer.bos_token_id is None or tokenizer.encode("a")[0] != tokenizer.bos_token_id:
         return False
-    chat = _rendered(tokenizer, None, 1) if tokenizer.chat_template else None
+    chat = rendered(tokenizer, None, 1) if tokenizer.chat_template else None
     return chat is None or chat.startswith(tokenizer.bos_token)
 
 
 def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
     """Returns the text around the turns, or None if the template does not show each turn once. If
     it takes no system message, that is put before the first question."""
-    plain, with_system = _prompt(tokenizer, None, 2), _prompt(tokenizer, _SYSTEM, 1)
+    plain = _prompt(tokenizer, None, 2)
     found = re.fullmatch("(.*)".join(["", *_turns(2), ""]), plain or "", re.DOTALL)
     if found is None:
         return None
     start, before_answer, after_answer, end = found.groups()
-    around = re.match(f"(.*){_SYSTEM}(.*){_turns(1)[0]}", with_system or "", re.DOTALL)
-    before_system, after_system = around.groups() if around else (start, "\n\n")
+    before_system, after_system = around_system(tokenizer) or (start, "\n\n")
+    before_system = before_system.removeprefix(tokenizer.bos_token if adds_bos(tokenizer) else "")
     return Frame(start, before_system, after_system, before_answer, after_answer, end)
 
 
-def _template(tokenizer: PreTrainedTokenizerBase) -> tuple[str | None, list[str]]:
+def around_system(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str] | None:
+    """Returns the text before a system message, and that from it to the first question."""
+    chat = rendered(tokenizer, _SYSTEM, 1) or ""
+    found = re.match(f"(.*){_SYSTEM}(.*){_turns(1)[0]}", chat, re.DOTALL)
+    return (found[1], found[2]) if found else None
+
+
+def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
+    """Renders a test prompt of `count` questions; None if the template refuses it."""
+    messages = [{"role": "system", "content": system}] if system else []
+    for index, turn in enumerate(_turns(count)):
+        messages.append({"role": "assistant" if index % 2 else "user", "content": turn})
+    try:
+        text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+    except (TemplateError, ValueError):
+        return None
+    return str(text)
+
+
+def _template(
+    tokenizer: PreTrainedTokenizerBase, default_system: str | None
+) -> tuple[str | None, list[str]]:
+    if not tokenizer.chat_template:
+        return "{{ .Prompt }}", []
     if (frame := frame_of(tokenizer)) is None:
         return None, [
             (
@@ -121,6 +154,8 @@ def _template(tokenizer: PreTrainedTokenizerBase) -> tuple[str | None, list[str]
         for system in (None, _SYSTEM)
         for count in (1, 3)
     )
+    if default_system:
+        frame = replace(frame, start=frame.before_system + default_system + frame.after_system)
     lacks = ["how it arranges longer chats or a system message"] if differs else []
     lacks += ["tool calls"] if "tool" in str(tokenizer.chat_template) else []
     if not lacks:
@@ -140,22 +175,12 @@ def _turns(num_questions: int) -> list[str]:
 
 def _prompt(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
     """Renders a test prompt, without the first token if Ollama adds that."""
-    text = _rendered(tokenizer, system, count)
+    text = rendered(tokenizer, system, count)
     return text.removeprefix(tokenizer.bos_token) if text and adds_bos(tokenizer) else text
-
-
-def _rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
-    messages = [{"role": "system", "content": system}] if system else []
-    for index, turn in enumerate(_turns(count)):
-        messages.append({"role": "assistant" if index % 2 else "user", "content": turn})
-    try:
-        text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
-    except (TemplateError, ValueError):
-        return None
-    return str(text)
 
 
 def _literal(text: str) -> str:
     """Quotes text for a Go template, which reads JSON's strings. The dash drops the line break
     before it."""
-    return "{{- " + json.dumps(text, ensure_ascii=False) + " }}"
+    quoted = json.dumps(text, ensure_ascii=False)
+    return "{{- " + "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in quoted) + " }}"

@@ -49,7 +49,7 @@ _USUAL = (
 _STALE = (
     *("*.safetensors", "*.bin", "*.pt", "*.pth", "*.ckpt", "*.gguf", "*.onnx*", "*.h5", "*.ot"),
     *("*.msgpack", "*.tflite", "*.bin.index.json", "*.h5.index.json", "*.msgpack.index.json"),
-    *("trainer_state.json", "*_results.json", "events.out.*"),
+    *("trainer_state.json", "*_results.json", "events.out.*", "system_message.txt"),
 )
 """The old weights in any format, and what a trainer has recorded about them."""
 _PRIVATE = (".*", "*.key", "*.pem", "*.toml", "*.log")

@@ -8,8 +8,8 @@ fall back to defaults without a word.
 import copy
 import json
 import shutil
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -64,8 +64,8 @@ def add_older_keys(table: Table, config: PretrainedConfig) -> None:
             table["rope_scaling"] = rope
 
 
-def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[int]) -> None:
-    """Makes the model stop at `tokens` too. `settings` are those that it generates with."""
+def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[int]) -> list[int]:
+    """Makes the model stop at `tokens` too, and returns those that are new to `settings`."""
     own, path = settings.eos_token_id, folder / "generation_config.json"
     known = [own] if isinstance(own, int) else own or []
     added = sorted(set(tokens) - set(known))
@@ -75,6 +75,7 @@ def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[in
         with editing(path) as table:
             table["eos_token_id"] = [*known, *added]
             table.pop("_from_model_config", None)  # transformers 4 may prefer config.json then
+    return added
 
 
 def set_classes(table: Table, model: PreTrainedModel) -> None:
@@ -93,16 +94,25 @@ def has_tokenizer(folder: Path) -> bool:
     return any(any(folder.glob(pattern)) for pattern in _VOCABULARIES)
 
 
-def write_tokenizer(tokenizer: PreTrainedTokenizerBase, carried: Path, folder: Path) -> None:
-    """Writes a tokenizer that did not come with a checkpoint. `carried` is the run's copy."""
+def write_tokenizer(
+    tokenizer: PreTrainedTokenizerBase, carried: Path, folder: Path, shown: Collection[str] = ()
+) -> None:
+    """Writes the run's tokenizer, over the checkpoint's if that is there. `carried` is the run's
+    copy. The tokens in `shown` are special no more, so that no program hides them."""
+    for name in ("special_tokens_map.json", "added_tokens.json"):
+        (folder / name).unlink(missing_ok=True)
     save_tokenizer(tokenizer, folder)
+    with editing(folder / "tokenizer.json") if shown else nullcontext(Table()) as rules:
+        for token in rules.get("added_tokens", ()):
+            token["special"] &= token["content"] not in shown
     if (carried / SENTENCEPIECE_FILE).exists():
         shutil.copyfile(carried / SENTENCEPIECE_FILE, folder / SENTENCEPIECE_FILE)
     with editing(folder / "tokenizer_config.json") as table:
         if table.get("tokenizer_class") == "TokenizersBackend":
             table["tokenizer_class"] = "PreTrainedTokenizerFast"
         if isinstance(table.get("extra_special_tokens"), list):
-            table["additional_special_tokens"] = table.pop("extra_special_tokens")
+            special = table.pop("extra_special_tokens")
+            table["additional_special_tokens"] = [each for each in special if each not in shown]
         table.setdefault("model_input_names", list(tokenizer.model_input_names))
         if isinstance(tokenizer.chat_template, str):
             table["chat_template"] = tokenizer.chat_template

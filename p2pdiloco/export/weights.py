@@ -1,8 +1,10 @@
 """Writes a model with its original checkpoint's names, shards and settings."""
 
 import json
+import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -15,10 +17,14 @@ from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.run_model import BlocksOf, in_memory
+from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
+BASE_FOLDER = "base"
+"""In an adapter's export: the checkpoint, unless that is on the hub."""
 
 
 def dtype_of(precision: Precision) -> torch.dtype:
@@ -47,6 +53,22 @@ def write_model(
         if _has_own_head(model) and _says_tied(config, model):
             for table in (config, config.get("text_config", {})):
                 table["tie_word_embeddings"] = False
+
+
+def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: Path) -> None:
+    """Writes the adapter, and with it a base that is not on the hub. peft resolves a relative path
+    from the working directory, so the config names this peer's copy, which outlasts a move."""
+    if hub := spec.manifest and spec.manifest.hub:
+        built.save_adapter(folder, hub.repository, hub.revision)
+        return
+    built.save_adapter(folder, str(files.base))
+    (folder / BASE_FOLDER).mkdir()
+    Origin(spec, files).write_files(folder / BASE_FOLDER)
+    for name in (file.name for file in listed(spec, "base/")):
+        with suppress(OSError):  # it is there, or the file system has no links or is another one
+            (folder / name).hardlink_to((files.root / name).resolve())
+        if not (folder / name).exists():
+            shutil.copyfile(files.root / name, folder / name)
 
 
 def write_beside_adapter(origin: Origin, folder: Path) -> None:

@@ -46,10 +46,11 @@ class RunModel:
     model: PreTrainedModel
     adapter: "PeftModel | None"
 
-    def save_adapter(self, folder: Path, base: str) -> None:
+    def save_adapter(self, folder: Path, base: str, revision: str | None = None) -> None:
         """Writes the adapter alone; `base` is where its users find the checkpoint."""
         assert self.adapter is not None
         self.adapter.active_peft_config.base_model_name_or_path = base
+        self.adapter.active_peft_config.revision = revision
         self.model.name_or_path = self.model.config.name_or_path = base
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 

@@ -3,6 +3,7 @@
 The learner process, `check` and `export` know tasks by this interface alone.
 """
 
+import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
@@ -13,12 +14,14 @@ from pathlib import Path
 from torch import Tensor
 from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from p2pdiloco.data.records import Progress
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.records import Example, Progress
+from p2pdiloco.data.tokenizer import auto_tokenizer, load_tokenizer
 from p2pdiloco.export import settings
+from p2pdiloco.export.lessons import LESSONS_FILE, Lessons, lessons_of, texts_of
 from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
-from p2pdiloco.export.weights import write_beside_adapter, write_model
+from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import float_type, traits_of
@@ -28,7 +31,7 @@ from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.rollout.policy import cast
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.files import RunFiles, listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +112,21 @@ class Task(ABC):
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        return load_tokenizer(self.spec.data.tokenizer)
+        name = self.spec.data.tokenizer
+        is_of_protocol_1 = self.spec.manifest is None and name != "bytes"  # see `learn/text.py`
+        return auto_tokenizer(name) if is_of_protocol_1 else load_tokenizer(name)
+
+    def stored_examples(self) -> Sequence[Example]:
+        """Some of the run's tokenized examples, if this peer holds any."""
+        return ()
+
+    @cached_property
+    def lessons(self) -> Lessons:
+        """What the owner has recorded, or else what this peer's examples show."""
+        if listed(self.spec, LESSONS_FILE):
+            return Lessons.model_validate_json((self.files.root / LESSONS_FILE).read_bytes())
+        examples = self.stored_examples()
+        return lessons_of(examples, self.tokenizer) if examples else Lessons()
 
     def end_tokens(self) -> list[int]:
         """The tokens with which the task teaches the model to stop."""
@@ -127,22 +144,41 @@ class Task(ABC):
         origin = Origin(self.spec, self.files)
         built, blocks_of = trained_model(self.spec, self.files, anchors)
         if adapter_only:
-            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+            write_run_adapter(built, self.spec, self.files, folder)
             write_beside_adapter(origin, folder)
         else:
             model, merge = built.merged(blocks_of)
             write_model(model, origin, folder, precision, merge, self.on_export)
-        self.write_settings(folder, built.model.generation_config)
-        return []
+        return self.write_settings(folder, built.model.generation_config)
 
-    def write_settings(self, folder: Path, generation: GenerationConfig) -> None:
-        """Gives the checkpoint's files in `folder` the run's end tokens, tokenizer and template."""
-        spec = self.spec
-        settings.add_end_tokens(folder, generation, self.end_tokens())
-        if not settings.has_tokenizer(folder):
-            if spec.model.checkpoint is None or spec.data.tokenizer == "bytes":
-                # Only a pretrained model has seen positions beyond the run's sequence length.
-                self.tokenizer.model_max_length = spec.data.sequence_length
-            settings.write_tokenizer(self.tokenizer, self.files.tokenizer, folder)
-        elif spec.data.chat_template:
-            settings.replace_template(folder, self.tokenizer.chat_template)
+    def write_settings(self, folder: Path, generation: GenerationConfig) -> list[str]:
+        """Gives the checkpoint's files in `folder` the run's end tokens, tokenizer and template.
+        Returns warnings."""
+        tokenizer, ends = copy.deepcopy(self.tokenizer), self.end_tokens()
+        new_ends = settings.add_end_tokens(folder, generation, ends)
+        end_of_turn = next((each for each in ends if each != tokenizer.eos_token_id), None)
+        if end_of_turn in new_ends and "eos_token" not in str(tokenizer.chat_template):
+            # Many programs stop at this one alone.
+            tokenizer.eos_token = tokenizer.convert_ids_to_tokens(end_of_turn)
+        warnings = self._write_tokenizer(tokenizer, folder)
+        if new_ends and (folder / "adapter_config.json").exists():
+            warnings.append(
+                "peft stops where the base does, which is not where this model was taught to; "
+                f"call generate() with eos_token_id={list(dict.fromkeys(ends))}"
+            )
+        return warnings
+
+    def _write_tokenizer(self, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
+        """Writes it, unless the checkpoint's files do the same. Returns warnings."""
+        spec, is_there = self.spec, settings.has_tokenizer(folder)
+        if not is_there and (spec.model.checkpoint is None or spec.data.tokenizer == "bytes"):
+            # Only a pretrained model has seen positions beyond the run's sequence length.
+            tokenizer.model_max_length = spec.data.sequence_length
+        ends = tokenizer.convert_ids_to_tokens(self.end_tokens())
+        shown = set(self.lessons.special_tokens) - set(ends)
+        texts = texts_of(self.stored_examples(), tokenizer)
+        if shown or not is_there or any(differences(tokenizer, texts + probes(tokenizer), folder)):
+            settings.write_tokenizer(tokenizer, self.files.tokenizer, folder, shown)
+        if is_there and spec.data.chat_template:
+            settings.replace_template(folder, tokenizer.chat_template)
+        return list(differences(tokenizer, texts, folder))

@@ -1,6 +1,6 @@
 """The task `text`: predict every token of documents."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -11,6 +11,7 @@ from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.export.lessons import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
@@ -72,6 +73,9 @@ class TextTask(Task):
     def end_tokens(self) -> list[int]:
         end = self.tokenizer.eos_token_id
         return [] if end is None else [end]
+
+    def stored_examples(self) -> Sequence[Example]:
+        return examples_in(self.files.data)
 
     @cached_property
     def held_out(self) -> Shard:

@@ -14,7 +14,7 @@ from p2pdiloco.data.image_shards import ImageShard, ImageStream
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
-from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model
+from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
 from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, loss_and_accuracy
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.image_processing import ImageProcessing
@@ -97,7 +97,7 @@ class VisionTask(Task):
         built = rebuild_classifier(self.spec, self.files, "bf16" if adapter_only else "float32")
         set_weights(built.model, self.spec, anchors)
         if adapter_only:
-            built.save_adapter(folder, base=str(self.spec.model.checkpoint))
+            write_run_adapter(built, self.spec, self.files, folder)
             origin.write_files(folder, but=(INDEX_FILE,))  # the base's config has other classes
         else:
             model, merge = built.merged()

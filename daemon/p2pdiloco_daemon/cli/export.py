@@ -155,6 +155,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"held-out {scale.name}: {exported.held_out}")
     for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
+    _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
@@ -178,6 +179,22 @@ def _gguf_type(word: str) -> str:
             "for 4 bits, write f16 and run the command that is then printed"
         )
     return word.lower()
+
+
+def _tell_what_it_needs(directory: Path) -> None:
+    from p2pdiloco.export.lessons import SYSTEM_FILE
+    from p2pdiloco.export.weights import BASE_FOLDER
+
+    if (system := directory / SYSTEM_FILE).exists():
+        print(
+            f"it was trained with the system message in {system}, which `sample` and the "
+            "Modelfile of --gguf give it; in other programs, give it yourself"
+        )
+    if (base := directory / BASE_FOLDER).exists():
+        print(
+            f"its base is not on the hub, so it is in {base}, where `sample` finds it. peft reads "
+            "this peer's copy; without that, set base_model_name_or_path in adapter_config.json"
+        )
 
 
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:

@@ -34,9 +34,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--temperature",
         type=_temperature,
         default=0.8,
-        help="0 takes the likeliest tokens (default: %(default)s)",
+        help="0 takes the likeliest tokens; nothing else shapes the choice (default: %(default)s)",
     )
-    parser.add_argument("--system", type=_valid_text, help="system message of a chat")
+    parser.add_argument(
+        "--system",
+        type=_valid_text,
+        help="system message of a chat; '' for none (default: the one that it was trained with)",
+    )
     parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
     parser.add_argument(
         "--image",
@@ -65,14 +69,28 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.raw or not sampler.chats:
         if arguments.system:
             raise UserError("--system is for a chat, and this only continues text; leave it out")
-        print(arguments.prompt + sampler.continue_text(arguments.prompt))
+        _show(arguments.prompt + sampler.continue_text(arguments.prompt), sampler.cut)
         return 0
-    messages = [{"role": "system", "content": arguments.system}] if arguments.system else []
-    for question in [arguments.prompt] if arguments.prompt else _typed_lines():
-        messages.append({"role": "user", "content": question})
-        messages.append({"role": "assistant", "content": sampler.answer(messages)})
-        print(messages[-1]["content"], flush=True)
+    system = sampler.system if arguments.system is None else arguments.system
+    messages = [{"role": "system", "content": system}] if system else []
+    for line in [arguments.prompt] if arguments.prompt else _typed_lines():
+        question = {"role": "user", "content": line}
+        try:
+            answer = sampler.answer([*messages, question])
+        except KeyboardInterrupt:
+            if arguments.prompt or not sys.stdin.isatty():
+                raise
+            print("\n[stopped; the chat goes on without that message]", file=sys.stderr)
+            continue
+        messages += [question, {"role": "assistant", "content": answer}]
+        _show(answer, sampler.cut)
     return 0
+
+
+def _show(text: str, cut: str | None) -> None:
+    print(text, flush=True)
+    if cut:
+        print(f"[cut off by {cut}]", file=sys.stderr)
 
 
 def classifies_images(directory: Path) -> bool:
@@ -102,6 +120,8 @@ def _classify(arguments: argparse.Namespace) -> int:
 
 
 def _typed_lines() -> Iterator[str]:
+    with suppress(ImportError):  # some builds of Python lack it
+        import readline  # noqa: F401  (gives `input` line editing and a history)
     print("type a message; Ctrl-D ends the chat", file=sys.stderr)
     with suppress(EOFError):
         while True:

@@ -16,7 +16,8 @@ from rich.filesize import decimal
 from safetensors import SafetensorError
 
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command, one_line
-from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
+from p2pdiloco.export.card import CARD_FILE, Outcome, lineage_of, write_card
+from p2pdiloco.export.lessons import SYSTEM_FILE, texts_of
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.export.weights import dtype_of
@@ -115,6 +116,7 @@ def export_checkpoint(
     task = open_task(spec, files)
     exported = replace(exported, scale=Scale(spec.traits.rolls_out))
     held_out = _first_peer_s_score(node_directory, exported, anchors) or _why_unscored(task)
+    system, private = _system_message(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
@@ -127,9 +129,11 @@ def export_checkpoint(
             value_bytes = dtype_of(precision).itemsize + {None: 0, "q8_0": 1}.get(gguf, 2)
             _require_space(folder, directory, value_bytes * sum(map(len, anchors)))
         if gguf:
-            warnings = _export_gguf(task, anchors, folder, gguf)
+            warnings = _export_gguf(task, anchors, folder, gguf, system)
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+        if system:
+            (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
         book = read_members(node_directory)
         outcome = Outcome(
             num_merges=sum(exported.versions),
@@ -138,11 +142,11 @@ def export_checkpoint(
             members=credited_members(node_directory),
         )
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
-        write_card(folder, spec, Origin(spec, files), outcome, base)
+        write_card(folder, spec, Origin(spec, files), outcome, base, system)
     if held_out is None and evaluates:
         tell(f"{directory} is written; scoring it for its card, which --no-evaluate skips")
         held_out = _score_for_card(task, anchors, directory / CARD_FILE)
-    return replace(exported, warnings=tuple(warnings or ()), held_out=held_out or _UNSCORED)
+    return replace(exported, warnings=(*(warnings or ()), *private), held_out=held_out or _UNSCORED)
 
 
 def current_model(
@@ -191,6 +195,18 @@ def _spec_in(directory: Path) -> RunSpec:
     return signed.spec
 
 
+def _system_message(task: Task) -> tuple[str | None, list[str]]:
+    """Returns the one for the export, and a warning in its place if the data is private."""
+    system = task.lessons.system
+    if system is None or task.spec.data.source != "own":
+        return system, []
+    warning = (
+        f"your chats have the system message {system!r:.200}. Your data is private, so the export "
+        "lacks it; give it when you ask, as with `sample --system`"
+    )
+    return None, [warning]
+
+
 def _require_convertible(spec: RunSpec) -> None:
     """Raises for a model that cannot be converted, as far as that is known before loading it."""
     if not spec.traits.has_sequences:
@@ -204,20 +220,33 @@ def _require_convertible(spec: RunSpec) -> None:
         require_architecture(str((text if isinstance(text, dict) else config).get("model_type")))
 
 
-def _export_gguf(task: Task, anchors: Sequence[Vector], folder: Path, kind: str) -> list[str]:
+def _export_gguf(
+    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None
+) -> list[str]:
     from p2pdiloco.export.gguf_file import write_gguf
 
     with TemporaryDirectory(dir=folder.parent) as scratch:
         source, merged, of_source = Path(scratch), None, []
+        origin, examples = Origin(task.spec, task.files), task.stored_examples()
         if task.spec.adapter:
             built, blocks_of = trained_model(task.spec, task.files, anchors)
-            Origin(task.spec, task.files).write_files(source)
+            origin.write_files(source)
             task.write_settings(source, built.model.generation_config)
             merged = built.merged(blocks_of)
         else:
             of_source = task.export(anchors, source)
         warnings = [f"the GGUF file is made from an export where {each}" for each in of_source]
-        warnings += write_gguf(source, folder, task.spec.name, kind, merged, task.on_export)
+        warnings += write_gguf(
+            source,
+            folder,
+            task.spec.name,
+            kind,
+            merged,
+            task.on_export,
+            lineage=lineage_of(origin),
+            system=system,
+            texts=texts_of(examples, task.tokenizer) if examples else (),
+        )
         for path in source.iterdir():
             if path.is_file() and matches(path.name, LICENCE_FILES):
                 path.rename(folder / path.name)

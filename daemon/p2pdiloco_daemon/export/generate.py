@@ -1,6 +1,5 @@
 """Generates text with an exported checkpoint: continuations and chat."""
 
-import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
@@ -8,11 +7,14 @@ from pathlib import Path
 import torch
 from jinja2 import TemplateError
 from safetensors import SafetensorError
-from transformers import AutoConfig, AutoTokenizer, PretrainedConfig
+from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrainedModel
 
+from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.learn.evaluate import sample_text
-from p2pdiloco.learn.text import HubTokenizer
+from p2pdiloco.export.lessons import SYSTEM_FILE
+from p2pdiloco.export.modelfile import end_tokens_of
+from p2pdiloco.export.weights import BASE_FOLDER
+from p2pdiloco.models import earlier
 from p2pdiloco.models.accelerators import activate, float_type
 from p2pdiloco.models.checkpoint import auto_class
 from p2pdiloco.models.fit import Precision
@@ -23,9 +25,13 @@ from p2pdiloco_daemon.preflight.room import NoRoom, find_room
 
 logger = logging.getLogger(__name__)
 
+_SEED_STEP = 0x9E3779B97F4A7C15
+"""From one text's seed to the next one's; large, so that seeds 0 and 1 share none."""
+
 
 class Sampler:
-    """Writes up to `num_tokens` at a time; temperature 0 takes the likeliest ones."""
+    """Writes up to `num_tokens` at a time; temperature 0 takes the likeliest ones. Of the
+    model's own settings for generation, only the end tokens are used."""
 
     def __init__(
         self, directory: Path, num_tokens: int, seed: int, temperature: float = 0.8
@@ -35,11 +41,9 @@ class Sampler:
                 f"{directory} is no exported model: it has no config.json; export it first"
             )
         try:
-            config = AutoConfig.from_pretrained(_base_of(directory), trust_remote_code=False)
-            self._model = load_model(
-                auto_class(config), directory, use_safetensors=True, **_placement(config)
-            )
-            self._tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
+            self._model = _load(directory)
+            has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
+            own = GenerationConfig.from_pretrained(directory) if has_own else None
         except (OSError, ValueError, KeyError, SafetensorError) as error:
             advice = "export it again"
             if (directory / "adapter_config.json").exists():
@@ -47,9 +51,19 @@ class Sampler:
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
         probe_logits(self._model)
         self._model.eval()
-        self._directory = directory
-        self._num_tokens, self._seed, self._temperature = num_tokens, seed % 2**64, temperature
-        positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+        self._tokenizer = load_tokenizer(str(directory))
+        self._ends = end_tokens_of(self._tokenizer, own or self._model.generation_config)
+        sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
+        self._model.generation_config = GenerationConfig(
+            eos_token_id=self._ends or None, **(sampling if temperature else {})
+        )
+        self._num_tokens, self._seed = num_tokens, seed % 2**64
+        system = directory / SYSTEM_FILE
+        self.system = system.read_bytes().decode(errors="replace") if system.exists() else None
+        """The system message that the model was trained with."""
+        self.cut: str | None = None
+        """What has cut the last text short, if the model did not end it."""
+        positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
 
     @property
@@ -59,18 +73,10 @@ class Sampler:
     def continue_text(self, prompt: str) -> str:
         """Continues `prompt`, with a sliding window beyond the model's context length."""
         ids = self._tokenizer.encode(prompt) or self._tokenizer.encode("\n")
-        if ids and len(ids) + self._num_tokens <= self._length:
-            # Decoded behind the prompt, since some tokenizers drop a leading space.
-            return self._decode(ids + self._generate(ids))[len(self._decode(ids)) :]
-        return sample_text(
-            self._model,
-            HubTokenizer(str(self._directory)),
-            prompt,
-            self._num_tokens,
-            self._length,
-            temperature=self._temperature,
-            seed=self._seed,
-        )
+        if not ids:
+            raise UserError(f"the tokenizer makes nothing of {prompt!r:.80}; give another prompt")
+        # Decoded behind the prompt, since some tokenizers drop a leading space.
+        return self._decode(ids + self._generate(ids, self._num_tokens))[len(self._decode(ids)) :]
 
     def answer(self, messages: Sequence[dict[str, str]]) -> str:
         """The assistant's next turn."""
@@ -85,23 +91,48 @@ class Sampler:
                 f"the chat has {len(ids)} tokens and the model knows {self._length} positions; "
                 "start a shorter one"
             )
-        return self._decode(self._generate(ids))
+        return self._decode(self._generate(ids, min(self._num_tokens, self._length - len(ids))))
 
-    def _generate(self, ids: list[int]) -> list[int]:
-        inputs = torch.tensor([ids], device=self._model.device)
+    def _generate(self, ids: list[int], num_max: int) -> list[int]:
+        """Returns the tokens up to an end token, without it."""
+        new: list[int] = []
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(self._seed)
-            tokens: torch.Tensor = self._model.generate(
-                inputs,
-                attention_mask=torch.ones_like(inputs),
-                max_new_tokens=min(self._num_tokens, self._length - len(ids)),
-                do_sample=self._temperature > 0,
-                temperature=self._temperature or None,
-            )
-        return tokens[0, len(ids) :].tolist()
+            self._seed = (self._seed + _SEED_STEP) % 2**64
+            while len(new) < num_max:
+                window = torch.tensor([(ids + new)[-self._length :]], device=self._model.device)
+                room = min(num_max - len(new), max(1, self._length - window.shape[1]))
+                mask = torch.ones_like(window)
+                tokens = self._model.generate(window, attention_mask=mask, max_new_tokens=room)
+                new += tokens[0, window.shape[1] :].tolist()
+                if new[-1] in self._ends:
+                    self.cut = None
+                    return new[:-1]
+        is_full = num_max < self._num_tokens
+        self.cut = f"the model's {self._length} positions" if is_full else f"--tokens {num_max}"
+        return new
 
     def _decode(self, ids: list[int]) -> str:
-        return str(self._tokenizer.decode(ids, skip_special_tokens=True))
+        """Shows special tokens too, since the model may have learnt to write them."""
+        return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+
+
+def _load(directory: Path) -> PreTrainedModel:
+    """Loads a whole model, or an adapter on its base."""
+    source, revision = str(directory), None
+    if is_adapter := (directory / earlier.ADAPTER_CONFIG).exists():
+        carried = earlier.adapter_folder(source) / BASE_FOLDER
+        source = str(carried) if (carried / "config.json").exists() else earlier.base_of(directory)
+        revision = earlier.adapter_config(directory).get("revision")
+    config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
+    model = load_model(
+        auto_class(config), source, revision=revision, use_safetensors=True, **_placement(config)
+    )
+    if is_adapter:
+        import peft  # takes a second that a whole model need not wait
+
+        peft.PeftModel.from_pretrained(model, directory)
+    return model
 
 
 def _placement(config: PretrainedConfig) -> dict[str, object]:
@@ -121,10 +152,3 @@ def _placement(config: PretrainedConfig) -> dict[str, object]:
         return {"device_map": room.device}
     logger.warning("warning: the model is rounded to bf16, to fit the memory of %s", room.device)
     return {"device_map": room.device, "dtype": torch.bfloat16}
-
-
-def _base_of(directory: Path) -> str:
-    """The checkpoint that an adapter names; a whole model is its own."""
-    if (adapter := directory / "adapter_config.json").exists():
-        return str(json.loads(adapter.read_bytes())["base_model_name_or_path"])
-    return str(directory)

@@ -1,7 +1,7 @@
 """The steps of building a run that do not depend on its task."""
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -13,9 +13,12 @@ from rich.filesize import decimal
 from transformers import PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.data.paths import find_files
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.lessons import LESSONS_FILE, Lessons, examples_in, lessons_of, texts_of
 from p2pdiloco.export.origin import keep_origin
+from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
@@ -91,6 +94,9 @@ def finish_files(
     draft = inputs.draft
     if checkpoint := inputs.model.checkpoint:
         _write_origin(inputs, checkpoint, files, model)
+    if draft.traits.has_sequences and (examples := examples_in(files.data)):
+        _write_lessons(inputs, examples, files)
+        inputs.warnings += _other_tokens(inputs, examples, files, model)
     hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
     if checkpoint and not draft.adapter:
         _write_hub_weights(checkpoint, files)
@@ -114,6 +120,26 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 def _built_in_epoch_tokens(draft: RunSpec) -> int:
     length = draft.data.sequence_length
     return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
+
+
+def _write_lessons(inputs: Inputs, examples: Sequence[Example], files: RunFiles) -> None:
+    """Records what export needs of the examples, unless they are the owner's private ones."""
+    lessons = lessons_of(examples, inputs.tokenizer)
+    if inputs.draft.data.source != "own" and lessons != Lessons():
+        (files.root / LESSONS_FILE).write_text(lessons.model_dump_json(), encoding="utf-8")
+
+
+def _other_tokens(
+    inputs: Inputs, examples: Sequence[Example], files: RunFiles, model: PreTrainedModel
+) -> Iterator[str]:
+    """Warns if the checkpoint's tokenizer.json splits the examples differently, or if AutoTokenizer
+    will do so for the export, as it does for some types of model whatever the files say."""
+    ours, checkpoint = inputs.tokenizer, inputs.model.checkpoint
+    texts = texts_of(examples, ours)
+    with suppress(UserError):  # the spec may name a tokenizer because the checkpoint's is damaged
+        if checkpoint and (theirs := tokenizer_in_file(checkpoint)):
+            yield from difference(ours, theirs, texts, "the checkpoint's tokenizer.json")
+    yield from differences(ours, texts, files.tokenizer, model.config)
 
 
 def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:

@@ -1,0 +1,63 @@
+"""Compares a run's tokens with those that other programs make of the same texts."""
+
+from collections.abc import Iterator, Sequence
+from os.path import commonprefix
+from pathlib import Path
+
+from tokenizers import Tokenizer
+from transformers import PretrainedConfig, PreTrainedTokenizerBase
+
+from p2pdiloco.data.tokenizer import auto_tokenizer, tokenizer_in_file
+from p2pdiloco.errors import UserError, one_line
+
+_AWKWARD = "It's  12,345.6 o'CLOCK!\n\n7. Cafe\u0301 \ufb01t\t日本語 (x_y) \r\n  8 "
+_CONTEXT_TOKENS = 6
+
+
+def probes(tokenizer: PreTrainedTokenizerBase) -> list[str]:
+    """Returns texts on which other rules for splitting show, also if the examples hide them."""
+    words = tokenizer.decode(list(range(0, len(tokenizer), 1 + len(tokenizer) // 2000)))
+    return [_AWKWARD, str(words)]
+
+
+def differences(
+    ours: PreTrainedTokenizerBase,
+    texts: Sequence[str],
+    source: str | Path,
+    config: PretrainedConfig | None = None,
+) -> Iterator[str]:
+    """Yields a warning for each way to load `source` that gives other tokens. `config` stands in
+    for its config.json."""
+    try:
+        in_file, auto = tokenizer_in_file(str(source)), auto_tokenizer(str(source), config)
+    except UserError as error:
+        yield f"AutoTokenizer fails on the model's files: {one_line(error.__cause__ or error)}"
+        return
+    for key in ("bos_token", "eos_token"):
+        if (own := getattr(ours, key)) not in (None, other := getattr(auto, key)):
+            yield f"AutoTokenizer takes {other!r} for the {key}, and the run {own!r}"
+    if in_file:
+        yield from difference(ours, in_file, texts, "the model's tokenizer.json")
+    if auto.is_fast:
+        for warning in difference(ours, auto.backend_tokenizer, texts, "AutoTokenizer"):
+            yield f"{warning}; load the export's tokenizer with PreTrainedTokenizerFast"
+
+
+def difference(
+    ours: PreTrainedTokenizerBase, theirs: Tokenizer, texts: Sequence[str], reader: str
+) -> list[str]:
+    """Returns a warning that shows the first place where the two differ, if there is one."""
+    theirs.no_truncation()
+    theirs.no_padding()
+    for text in texts:
+        own = ours.encode(text, add_special_tokens=False, verbose=False)
+        if (other := theirs.encode(text, add_special_tokens=False)).ids != own:
+            start = len(commonprefix([own, other.ids]))  # noqa: RUF071
+            near = slice(max(0, start - 2), start + _CONTEXT_TOKENS)
+            return [
+                (
+                    f"{reader} splits {ours.decode(own[near])!r} into {other.tokens[near]}, and "
+                    f"the run into {ours.convert_ids_to_tokens(own[near])}"
+                )
+            ]
+    return []
