@@ -1,6 +1,7 @@
 """Writes a model with its original checkpoint's names, shards and settings."""
 
 import json
+import os
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -19,7 +20,7 @@ from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.files import RunFiles, listed, sha256_of
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
@@ -57,11 +58,11 @@ def write_model(
 
 def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: Path) -> None:
     """Writes the adapter, and with it a base that is not on the hub. peft resolves a relative path
-    from the working directory, so the config names this peer's copy, which outlasts a move."""
+    from the working directory, so the config names a copy outside, which outlasts a move."""
     if hub := spec.manifest and spec.manifest.hub:
         built.save_adapter(folder, hub.repository, hub.revision)
         return
-    built.save_adapter(folder, str(files.base))
+    built.save_adapter(folder, str(_original_base(spec) or files.base))
     (folder / BASE_FOLDER).mkdir()
     Origin(spec, files).write_files(folder / BASE_FOLDER)
     for name in (file.name for file in listed(spec, "base/")):
@@ -85,6 +86,16 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
         table.update({key: name for key in ("dtype", "torch_dtype") if table.get(key)})
     if not (config.get("dtype") or config.get("torch_dtype")):
         config["torch_dtype"] = name
+
+
+def _original_base(spec: RunSpec) -> Path | None:
+    """Returns the folder that the spec names, if it is on this machine and unchanged."""
+    folder = Path(os.path.abspath(os.path.expanduser(str(spec.model.checkpoint))))
+    digests = {folder / Path(file.name).name: file.sha256 for file in listed(spec, "base/")}
+    with suppress(OSError):
+        if all(path.is_file() and sha256_of(path) == digests[path] for path in digests):
+            return folder
+    return None
 
 
 def _write_new(model: PreTrainedModel, folder: Path) -> None:

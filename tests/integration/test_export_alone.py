@@ -131,7 +131,7 @@ def test_an_adapter_finds_a_local_base_after_a_move_and_stops_where_it_was_taugh
     write_checkpoint(BASE)
     (member := member_of()).train()
     merged, chat = member.export("merged"), [{"role": "user", "content": "Hi"}]
-    shutil.rmtree(BASE)
+    write_checkpoint(BASE, tiny_model(initializer_range=0.5))  # another model under that name
     moved = member.export(adapter_only=True).rename("moved")
     assert "eos_token_id=[0, 2]" in member.warnings[0]
     assert AutoTokenizer.from_pretrained(moved).eos_token_id == END_OF_TURN

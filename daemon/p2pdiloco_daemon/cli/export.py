@@ -192,8 +192,8 @@ def _tell_what_it_needs(directory: Path) -> None:
         )
     if (base := directory / BASE_FOLDER).exists():
         print(
-            f"its base is not on the hub, so it is in {base}, where `sample` finds it. peft reads "
-            "this peer's copy; without that, set base_model_name_or_path in adapter_config.json"
+            f"its base is not on the hub, so it is in {base}, where `sample` finds it. On another "
+            "machine, peft needs that path as base_model_name_or_path in adapter_config.json"
         )
 
 
@@ -239,9 +239,12 @@ def _command(*steps: Sequence[object]) -> str:
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:
-    from p2pdiloco_daemon.export.push import push
+    from p2pdiloco_daemon.export.push import NOT_UPLOADED, push
 
     retry = shlex.join(["hf", "upload", "--private", repository, str(directory), "."])
+    if any(directory.glob(NOT_UPLOADED)):
+        retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
+        print("warning: the adapter's base is not uploaded; its users need it", file=sys.stderr)
     print(f"uploading to {repository}", flush=True)
     address = push(directory, repository, f"Export of p2pdiloco after {num_merges} merges", retry)
     print(f"uploaded: {address}; a new repository is private until you change its settings")

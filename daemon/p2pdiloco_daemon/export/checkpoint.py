@@ -221,7 +221,7 @@ def _require_convertible(spec: RunSpec) -> None:
 
 
 def _export_gguf(
-    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None
+    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
 ) -> list[str]:
     from p2pdiloco.export.gguf_file import write_gguf
 

@@ -26,6 +26,8 @@ _ADVICE = {
     413: "a file is larger than the hub takes; --dtype bf16 and --gguf q8_0 make smaller ones",
     429: "too many requests were made; wait some minutes",
 }
+NOT_UPLOADED = "base/*"
+"""The base that comes with an adapter, which its owner has not put on the hub."""
 _SUPERSEDED = (
     *("model*.safetensors", "model.safetensors.index.json", "config.json"),
     *("adapter_config.json", "adapter_model.safetensors"),
@@ -56,6 +58,7 @@ def push(folder: Path, repository: str, message: str, retry: str) -> str:
             repo_id=made.repo_id,
             folder_path=folder,
             commit_message=message,
+            ignore_patterns=NOT_UPLOADED,
             delete_patterns=list(_SUPERSEDED) if has_weights else None,
         )
     return str(made)
