@@ -3,12 +3,13 @@
 import os
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
+from p2pdiloco.files.by_products import by_products
 
 FOLDER_DEPTH_MAX = 100
 """Levels of a path, well below what would exhaust the stack."""
@@ -21,15 +22,21 @@ def locate(name: str, base: Path) -> Path | None:
 
 
 def find_files(
-    patterns: Sequence[str], base: Path, report: DataReport, split: str = "train"
+    patterns: Sequence[str],
+    base: Path,
+    report: DataReport,
+    split: str = "train",
+    *,
+    sifts: bool = False,
 ) -> list[Path]:
     """Returns each file once, in the order of the patterns and then of the names.
 
-    Of a folder written by `DatasetDict.save_to_disk`, only `split` is taken.
+    Of a folder written by `DatasetDict.save_to_disk`, only `split` is taken. If it `sifts`,
+    the models, logs and test splits that a folder or pattern reaches are left out.
     """
     files: dict[tuple[int, int], Path] = {}
     for pattern in patterns:
-        for path in _expand(pattern, base, report, split):
+        for path in _expand(pattern, base, report, split, sifts):
             if (identity := _identity(path)) in files:
                 report.skip("the same file a second time", shown(path))
             else:
@@ -37,7 +44,7 @@ def find_files(
     return list(files.values())
 
 
-def shown(path: Path | str) -> str:
+def shown(path: PurePath | str) -> str:
     """Returns a path as messages name it, with control characters and stray bytes escaped."""
     return escaped(str(path))
 
@@ -47,7 +54,7 @@ def skipped_lines(report: DataReport) -> str:
     return "".join(f"\n  {line}" for line in DataReport(skipped=report.skipped).lines())
 
 
-def _expand(pattern: str, base: Path, report: DataReport, split: str) -> list[Path]:
+def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: bool) -> list[Path]:
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
         if cause := _unusable(path):
@@ -57,10 +64,14 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str) -> list[Pa
     found = list(search.below(path, ())) if path else search.glob(pattern, base)
     metadata = exclusions.metadata_names(file.name for file in found)
     metadata.pop(Path(pattern).name, None)
-    for file in found:
-        if file.name in metadata:
-            report.skip(metadata[file.name], shown(file))
-    if files := [file for file in found if file.name not in metadata]:
+    left_out: dict[PurePath, tuple[str, PurePath]] = {
+        file: (metadata[file.name], file) for file in found if file.name in metadata
+    }
+    if sifts:
+        left_out |= by_products([f for f in found if f not in left_out], os.listdir, split)
+    for cause, place in dict.fromkeys(left_out.values()):
+        report.skip(cause, shown(place))
+    if files := [file for file in found if file not in left_out]:
         return files
     if path:
         raise UserError(f"{shown(path)}: the folder has no data files{skipped_lines(report)}")

@@ -8,13 +8,14 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
 from p2pdiloco.data import unpacking
 from p2pdiloco.data.arrow_rows import arrow_rows
 from p2pdiloco.data.cells import Row
+from p2pdiloco.data.chat_exports import conversion_advice
 from p2pdiloco.data.csv_rows import csv_layout, csv_rows, looks_like_table
 from p2pdiloco.data.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.hub import open_remote, selected_rows
@@ -27,6 +28,7 @@ from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_so
 from p2pdiloco.data.unpacking import UnpackedSize, metered
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
+from p2pdiloco.files.by_products import is_for_evaluation
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16
@@ -37,10 +39,6 @@ _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S
 """The places where a piece may end, best first: tokenizers join runs of blanks, and a blank to its
 word."""
 
-_EVALUATION = re.compile(
-    r"(?<![a-z])(test(ing)?|val(id(ation|ate)?)?|dev(el)?|eval(uation)?|h[eo]ld[-_ ]?out)"
-    r"(set|data|split)?(?![a-z])"
-)
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
 R = TypeVar("R")
@@ -140,7 +138,7 @@ class FileReader(ABC, Generic[R]):
         except NotDataError as error:
             self._report.skip(error.cause, place)
             return
-        if _is_for_evaluation(PurePath(place).name):
+        if is_for_evaluation(PurePath(place).name):
             self._warn_of_test_data(place)
 
     def _warn_of_test_data(self, place: str) -> None:
@@ -164,7 +162,7 @@ class FileReader(ABC, Generic[R]):
                 unpacked = metered(inner, place, size.add)
                 yield from self._content(unpacked, place, size, (*layers, kind))
         elif kind in ("zip", "tar"):
-            for name, content in unpacking.members(stream, kind, place, size):
+            for name, content in unpacking.members(stream, kind, place, size, self._data.split):
                 member = f"{place}/{shown(name)}"
                 if isinstance(content, str):
                     self._report.skip(content, member)
@@ -178,13 +176,25 @@ class FileReader(ABC, Generic[R]):
             yield from self._from_rows(rows, place, kind + packing)
 
     def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[R]:
-        report, shapes, ending = self._report, self._shapes, _ending(place)
-        decoder = TextDecoder(place, self._data.encoding, report)
+        decoder = TextDecoder(place, self._data.encoding, self._report)
         rest = decoder.chunks(stream)
         head, following = next(rest, ""), next(rest, "")
         if not head.strip() and not following:
             raise NotDataError(place, "the file is empty")
         chunks, how = chain([head, following], rest), f"in {decoder.encoding}{packing}"
+        records = self._parsed(head, chunks, place, how)
+        if self._shapes.named or not (advice := conversion_advice(head)):
+            return records
+        try:
+            first = list(islice(records, 1))
+        except UserError as error:
+            raise NotDataError(place, advice) from error
+        if any(isinstance(each, Document) for each in first):
+            self._report.warn(advice, place)
+        return chain(first, records)
+
+    def _parsed(self, head: str, chunks: Iterable[str], place: str, how: str) -> Iterator[R]:
+        report, shapes, ending = self._report, self._shapes, _ending(place)
         kind = json_format(head, "")
         if not kind and (layout := csv_layout(head, ending, shapes, place)):
             kind = "TSV" if layout.delimiter == "\t" else "CSV"
@@ -246,14 +256,9 @@ def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
     return {
         source
         for source, path in paths.items()
-        if _is_for_evaluation(path.removeprefix(shared))
-        and (source.is_named or not _is_for_evaluation(PurePath(path).name))
+        if is_for_evaluation(path.removeprefix(shared))
+        and (source.is_named or not is_for_evaluation(PurePath(path).name))
     }
-
-
-def _is_for_evaluation(name: str) -> bool:
-    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
-    return _ending(name) != ".py" and any(_EVALUATION.search(n.lower()) for n in (name, words))
 
 
 def _bounded(records: Iterable[Record]) -> Iterator[Record]:

@@ -7,6 +7,7 @@ from functools import lru_cache
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank, structured
+from p2pdiloco.data.chat_exports import exported_messages
 from p2pdiloco.data.conversations import (
     CONTEXTS,
     SYSTEMS,
@@ -25,6 +26,8 @@ from p2pdiloco.spec import DataSpec
 
 BAD_ROWS_MAX = 1000
 """From this many bad rows on, a file is refused as soon as they outnumber the good ones."""
+
+EMPTY_TEXT = "the text is empty"
 
 _MESSAGES = ("messages", "conversations", "conversation", "contents")
 _PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
@@ -58,7 +61,7 @@ class Shapes:
         ]
         usual = {*_PROMPTS, *_COMPLETIONS, *_REJECTED, *CONTEXTS, *SYSTEMS, *TOOLS}
         self.columns = usual.union(
-            *self._shapes, ["text", "choices", "options", "history", "label"]
+            *self._shapes, ["text", "choices", "options", "history", "label", "chat_messages"]
         )
         """The columns of one row, which therefore never hold a list of rows."""
         self._matching = lru_cache(8)(self._shapes_among)
@@ -126,7 +129,7 @@ class RowConverter:
                 while pending and self._described:
                     self._report.skip(*pending.pop(0))
             if isinstance(record, Document) and not record.text.strip():
-                self._report.skip("the text is empty", origin)
+                self._report.skip(EMPTY_TEXT, origin)
             else:
                 num_good += 1
                 yield record
@@ -192,6 +195,8 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
+        if not self._shapes.named and (messages := exported_messages(row)) is not None:
+            return {self._shapes.messages: messages}
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")

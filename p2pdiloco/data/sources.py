@@ -62,7 +62,9 @@ def file_sources(
     """Returns the files that paths, folders and glob patterns name."""
     named = {locate(pattern, base) for pattern in patterns}
     try:
-        found = {path: path.stat() for path in find_files(patterns, base, report, split)}
+        found = {
+            path: path.stat() for path in find_files(patterns, base, report, split, sifts=True)
+        }
     except OSError as error:
         raise unreadable(error.filename or ", ".join(patterns), error) from error
     return [Source("file", str(p), s.st_size, s.st_mtime_ns, p in named) for p, s in found.items()]

@@ -10,14 +10,16 @@ import tarfile
 import tempfile
 import zipfile
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import PurePosixPath
+from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
 
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
+from p2pdiloco.files.by_products import by_products
 
 UNPACKED_RATIO_MAX = 200
 """Real text packs to a third, and repetitive tables to a fiftieth."""
@@ -111,12 +113,16 @@ def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
         yield copy
 
 
-def members(stream: IO[bytes], kind: str, place: str, size: UnpackedSize) -> Iterator[Member]:
+def members(
+    stream: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
+) -> Iterator[Member]:
     """Yields the files of an archive in the order of their names. No name becomes a path."""
     try:
         with seekable(stream) as file:
             yield from (
-                _zip_members(file, place, size) if kind == "zip" else _tar_members(file, size)
+                _zip_members(file, place, size, split)
+                if kind == "zip"
+                else _tar_members(file, size, split)
             )
     except (*_DAMAGE, ValueError, NotImplementedError) as error:
         raise damaged(place, error) from error
@@ -129,7 +135,7 @@ def damaged(place: str, error: Exception) -> UserError:
     )
 
 
-def _zip_members(file: IO[bytes], place: str, size: UnpackedSize) -> Iterator[Member]:
+def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) -> Iterator[Member]:
     with zipfile.ZipFile(file) as archive:
         entries = [entry for entry in archive.infolist() if not entry.filename.endswith("/")]
         names = [entry.filename for entry in entries]
@@ -143,13 +149,13 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize) -> Iterator[Me
         if any(name.endswith("/data.pkl") for name in names):
             raise NotDataError(place, "a PyTorch file, not text")
         size.add(sum(MEMBER_BYTES + entry.file_size for entry in entries))
-        causes = _excluded(names)
+        causes = _excluded(names, split)
         for entry in sorted(entries, key=lambda entry: entry.filename):
             link = "a link or device in an archive" if entry.external_attr >> 28 == 0xA else None
             yield entry.filename, causes.get(entry.filename) or link or archive.open(entry)
 
 
-def _tar_members(file: IO[bytes], size: UnpackedSize) -> Iterator[Member]:
+def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Member]:
     with tarfile.open(fileobj=file, mode="r:") as archive:
         for entry in archive:
             size.add(MEMBER_BYTES + max(0, entry.size))
@@ -157,13 +163,13 @@ def _tar_members(file: IO[bytes], size: UnpackedSize) -> Iterator[Member]:
         if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise tarfile.ReadError("the end of the archive is missing")
         entries = {entry.name: entry for entry in archive if not entry.isdir()}
-        causes = _excluded(list(entries))
+        causes = _excluded(list(entries), split)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
             yield name, causes.get(name) or content or "a link or device in an archive"
 
 
-def _excluded(names: list[str]) -> dict[str, str]:
+def _excluded(names: list[str], split: str) -> dict[str, str]:
     """Applies the rules for folders to the names in an archive."""
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
     peers = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
@@ -176,7 +182,12 @@ def _excluded(names: list[str]) -> dict[str, str]:
             causes[name] = f"part of {exclusions.PEER_DIRECTORY}"
         elif cause := exclusions.private_name(path.name) or metadata.get(path.name):
             causes[name] = cause
-    return causes
+    listings = defaultdict[PurePath, list[str]](list)
+    for path in paths.values():
+        listings[path.parent].append(path.name)
+    rest = {path: name for name, path in paths.items() if name not in causes}
+    found = by_products(list(rest), listings.__getitem__, split)
+    return causes | {name: found[path][0] for path, name in rest.items() if path in found}
 
 
 class _Metered(io.RawIOBase):

@@ -20,7 +20,8 @@ _METADATA = re.compile(
     r"(\.(md|txt|rst|cff|bib))?"
     r"|(dataset_infos?|dataset_dict|dataset-metadata|state)\.json|cache-\w+\.arrow|\w+\dsums(\.txt)?"
 )
-_TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
+_BESIDE_CHATGPT = {"chat.html", "model_comparisons.json", "message_feedback.json"}
+TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
 
 
 def is_hidden(name: str) -> bool:
@@ -50,7 +51,9 @@ def metadata_names(names: Iterable[str]) -> dict[str, str]:
     """
     names = set(names)
     found = {name for name in names if _METADATA.fullmatch(name.lower())}
+    if any(re.fullmatch(r"conversations(-\d+)?\.json", name) for name in names):
+        found |= names & _BESIDE_CHATGPT
     endings = {ending for name in names - found for ending in PurePath(name.lower()).suffixes}
-    if ".md" in endings and not endings & _TABLE_ENDINGS:
+    if ".md" in endings and not endings & TABLE_ENDINGS:
         found = {name for name in found if not name.lower().startswith("readme")}
     return dict.fromkeys(found, "a description of the data; name the file itself to train on it")

@@ -429,7 +429,7 @@ def test_of_a_dataset_only_the_split_is_read(
     for name, rows in splits.items():
         write(table(rows), f"plain/{name}.csv")
     assert read("saved")[0] == TEXTS
-    assert "named like test data" in read("plain")[1]
+    assert read("plain")[0] == TEXTS and "named like test data" in read("plain")[1]
     for name in ("saved", "plain"):
         assert read(dataset=name)[0] == TEXTS
         assert read(dataset=name, split="test")[0] == TEXTS[:1]

@@ -142,9 +142,9 @@ def test_copies_are_named_after_an_interruption_too(monkeypatch: pytest.MonkeyPa
 
 def test_a_validation_file_in_the_training_folder_is_not_trained_on() -> None:
     write("data/train.jsonl", chats(range(100)))
-    made = Prepared(write("data/val.jsonl", chats(range(100, 130))), paths=("./data",))
+    made = Prepared(write("data/quiz.jsonl", chats(range(100, 130))), paths=("./data",))
     assert made.trained == rendered(range(100))
-    assert made.report.skipped["held out by data.eval_paths"].places == ["data/val.jsonl"]
+    assert made.report.skipped["held out by data.eval_paths"].places == ["data/quiz.jsonl"]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def suspects(*paths: str) -> list[str]:
 def test_a_file_that_is_named_for_validation_beside_others_is_warned_of_once(name: str) -> None:
     path = write(f"{name}.jsonl", chats(range(3)))
     assert suspects("train.jsonl", path) == [path]
-    assert suspects("**/*.jsonl") == [path]
+    assert suspects("train.jsonl", f"{path[:-1]}?") == [path]
 
 
 @pytest.mark.parametrize("name", ["latest", "values", "medieval", "devices", "interval", "testa"])

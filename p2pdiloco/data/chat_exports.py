@@ -1,0 +1,89 @@
+"""Reads the exports of chat programs whose roles are clear, and recognizes those of others."""
+
+import re
+from collections.abc import Iterator
+from itertools import groupby, takewhile
+from operator import itemgetter
+from typing import Any
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.limits import RowError
+
+_SIGNS = {
+    "Telegram": r'"from_id": ?"(user|channel)\d|"type": ?"personal_chat"|class="message default',
+    "Discord": r'\A\{\s*"guild":|\A"?AuthorID"?,|"Contents": ?".*\s*"Attachments"|\A=+\nGuild: '
+    r"|\AID,Timestamp,Contents",
+    "Slack": r'"ts": ?"\d{10}\.\d{6}"',
+    "WhatsApp": r"\A\W{0,2}\d+[./-]\d+[./-]\d+,? \d+[:.]\d\d[^\n\]-]{0,9}(\] |- ).*\n(.*\n){0,9}?"
+    r"\W{0,2}\d+[./-]\d+[./-]\d+,? \d+[:.]\d\d[^\n\]-]{0,9}(\] |- )[^:\n]{1,40}: ",
+    "Messenger or Instagram": r'"sender_name": ?"[^"]*",\s*"timestamp_ms"',
+    "Gemini": r'"header": ?"Gemini Apps"',
+    "SillyTavern": r'"is_user": ?(true|false)',
+}
+_SIGN_CHARACTERS = 1 << 14
+_CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
+
+Said = tuple[str, str | None]
+"""A role and its text, which is None for a picture or the like."""
+
+
+def conversion_advice(head: str) -> str | None:
+    """Returns advice if a file that begins with `head` is an export whose roles are unclear."""
+    for program, sign in _SIGNS.items():
+        if re.search(sign, head[:_SIGN_CHARACTERS]):
+            return (
+                f"an export of {program}, which is not read as chats; choose whose messages the "
+                'model is to learn, and convert it to rows {"messages": [{"role": "user", '
+                '"content": "..."}, {"role": "assistant", "content": "..."}]}'
+            )
+    return None
+
+
+def exported_messages(row: dict[str, JsonValue]) -> JsonValue:
+    """Returns the text of a conversation of ChatGPT, Claude or Open WebUI as its user last saw it,
+    up to the first picture. Returns None for any other row."""
+    try:
+        said = [(role, text) for role, text in _said(row) if text != ""]
+        readable = takewhile(lambda each: each[1] is not None, said)
+        messages: list[JsonValue] = [
+            {"role": role, "content": "\n\n".join(str(text) for _, text in turns)}
+            for role, turns in groupby(readable, itemgetter(0))
+        ]
+    except (KeyError, TypeError, AttributeError) as error:
+        raise RowError("a chat program's export in an unknown form; convert it") from error
+    return messages if said else None
+
+
+def _said(row: Any) -> Iterator[Said]:
+    match row:
+        case {"mapping": dict(nodes), "title": _}:
+            for node in _branch(nodes, row.get("current_node"), "parent"):
+                yield from _of_chatgpt(node.get("message"))
+        case {"chat_messages": [{"sender": _}, *_] as messages}:
+            if "parent_message_uuid" in messages[-1]:
+                messages = _branch({m["uuid"]: m for m in messages}, None, "parent_message_uuid")
+            for each in messages:
+                texts = [p["text"] for p in each.get("content") or () if p["type"] == "text"]
+                files = [file["extracted_content"] for file in each.get("attachments") or ()]
+                yield each["sender"], "\n\n".join(files + (texts or [each["text"]]))
+        case {"chat": {"messages": list(messages)}}:
+            yield from ((each["role"], "".join(each["content"])) for each in messages)
+
+
+def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[Any]:
+    """Returns the way from the root to a node. Edits and retries lie on other branches."""
+    left, branch, name = dict(nodes), [], last or next(reversed(nodes), "")
+    while node := left.pop(name, None):
+        branch.append(node)
+        name = node.get(parent_key)
+    return branch[::-1]
+
+
+def _of_chatgpt(message: Any) -> Iterator[Said]:
+    """Leaves out tools, reasoning and hidden instructions."""
+    match message:
+        case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
+            if message.get("recipient", "all") == "all":
+                is_text = all(isinstance(part, str) for part in parts)
+                yield role, _CITATION.sub("", "".join(parts)) if is_text else None

@@ -1,0 +1,72 @@
+"""Finds what lies among training data and is none: models, trainers' output and test splits."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+from itertools import takewhile
+from pathlib import PurePath
+
+from p2pdiloco.files.exclusions import TABLE_ENDINGS
+
+MODEL = "a model's file or folder; name a file itself to train on it"
+LOG = "a log or a trainer's output; name it to train on it"
+TEST = "named like test data; name it to train on it, or hold it out with --eval-data"
+
+_MARKS_A_MODEL = re.compile(
+    r".*\.(safetensors|gguf)|(pytorch|adapter)_model.*\.bin|modelfile|training_args\.bin"
+    r"|(adapter_config|tokenizer(_config)?|trainer_state)\.json"
+)
+_OF_A_MODEL = re.compile(
+    rf"{_MARKS_A_MODEL.pattern}|checkpoint-\d+|merges\.txt|.*\.(jinja|tiktoken)|tokenizer\.model"
+    r"|(config|generation_config|vocab|added_tokens|special_tokens_map|.*\.index)\.json"
+)
+_LOG = re.compile(
+    r"wandb|mlruns|runs|(lightning_)?logs|tensorboard|.*\.log(\.\d+)?|(nohup|slurm-\d+)\.out"
+    r"|((train(er|ing)?|running)[-_])?log\.txt|train(er|ing)?[-_]log\.\w+|logging\.jsonl"
+    r"|(all|train|eval)_results\.json|generated_predictions\.\w+"
+)
+_TRAINING = re.compile(r"(?<![a-z])train")
+_EVALUATION = re.compile(
+    r"(?<![a-z])(test(ing)?|val(id(ation|ate)?)?|dev(el)?|eval(uation)?|h[eo]ld[-_ ]?out)"
+    r"(set|data|split)?(?![a-z])"
+)
+
+
+def by_products(
+    files: Sequence[PurePath], names_in: Callable[[PurePath], Iterable[str]], split: str
+) -> dict[PurePath, tuple[str, PurePath]]:
+    """Returns the files to leave out, each with the cause and with its folder or itself, whichever
+    has the telling name. The folders that all files share do not count, and logs and test splits
+    are data if there is no other."""
+    levels = zip(*(file.parts[:-1] for file in files), strict=False)
+    depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
+    below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
+    holds_model = cache(lambda p: any(_MARKS_A_MODEL.fullmatch(n.lower()) for n in names_in(p)))
+    has_training = any(_TRAINING.search(p.name.lower()) for f in files for p in below[f])
+
+    def is_model(place: PurePath, file: PurePath) -> bool:
+        return bool(_OF_A_MODEL.fullmatch(place.name.lower())) or (
+            place != file and holds_model(place)
+        )
+
+    def is_log(place: PurePath, _file: PurePath) -> bool:
+        return bool(_LOG.fullmatch(place.name.lower()))
+
+    def is_test(place: PurePath, file: PurePath) -> bool:
+        """Prose, such as "blood test.txt", is a split only beside one for training."""
+        is_split = split == "train" and (has_training or bool(TABLE_ENDINGS & {*file.suffixes}))
+        inner = "/".join(file.parts[len(place.parts) - 1 :]).lower()
+        return is_split and is_for_evaluation(place.name) and not _TRAINING.search(inner)
+
+    found: dict[PurePath, tuple[str, PurePath]] = {}
+    for cause, tells in ((MODEL, is_model), (LOG, is_log), (TEST, is_test)):
+        places = ((f, p) for f in files if f not in found for p in below[f] if tells(p, f))
+        more = {file: (cause, place) for file, place in places}
+        if cause == MODEL or len(found) + len(more) < len(files):
+            found |= more
+    return found
+
+
+def is_for_evaluation(name: str) -> bool:
+    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
+    return not name.endswith(".py") and any(_EVALUATION.search(n.lower()) for n in (name, words))
