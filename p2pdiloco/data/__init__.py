@@ -3,6 +3,7 @@
 arrow_rows      Reads rows from Parquet and Arrow files in small batches.
 cells           Checks and converts single values of a row.
 chat            Renders a chat with its template, and finds the assistant's turns.
+chat_exports    Reads the exports of chat programs whose roles are clear, and recognizes others.
 context_parts   Locates the parts of a rendered answer that are marked not to be learnt.
 conversations   Builds a conversation from a row: messages, or a prompt and its answer.
 csv_rows        Reads rows from CSV and TSV as spreadsheets save them.
@@ -17,6 +18,7 @@ image_shards    Writes images as one held-out shard and many training shards.
 image_tables    Reads images and labels from a hub dataset, a saved one, or Parquet.
 images          Reads the vision task's images, and scales them to the model's size.
 json_rows       Reads rows from JSON Lines and from JSON, holding about one row at a time.
+judgement       Judges whether the data has arrived in the examples, and whether answers end.
 limits          Limits on input, and the errors for unusable files and rows.
 long_chats      Shortens a conversation before rendering, without changing its start.
 marks           Reads the flags that say whether a row, message or part is to be learnt.

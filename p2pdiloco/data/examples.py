@@ -87,9 +87,9 @@ def choose_encoder(
     """Returns the task as `to_examples` does, its encoder, and all of the numbered `records`."""
     is_guessed = task is None
     if task is None:
-        head = next(_batches(records, lambda item: _num_characters(item[1])), [])
-        in_chats = sum(_num_characters(r) for _, r in head if isinstance(r, Conversation))
-        task = "chat" if 2 * in_chats > sum(_num_characters(r) for _, r in head) else "text"
+        head = next(_batches(records, lambda item: num_characters(item[1])), [])
+        in_chats = sum(num_characters(r) for _, r in head if isinstance(r, Conversation))
+        task = "chat" if 2 * in_chats > sum(num_characters(r) for _, r in head) else "text"
         records = chain(head, records)
     if task == "chat":
         return task, _ChatEncoder(data, tokenizer, report), records
@@ -125,7 +125,7 @@ class _ChatEncoder:
         return iter(records)
 
     def num_characters(self, piece: Record) -> int:
-        return _num_characters(piece)
+        return num_characters(piece)
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
         for batch in _batches(self._rendered(pieces), lambda chat: len(chat.text)):
@@ -133,7 +133,7 @@ class _ChatEncoder:
                 try:
                     yield self._example(chat, encoding)
                 except UnusableChatError as error:
-                    self._report.skip(str(error), chat.conversation.origin)
+                    self._skip(str(error), chat.conversation)
         self._unknown.require_mostly_known()
 
     def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
@@ -142,14 +142,20 @@ class _ChatEncoder:
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
         for record in records:
+            self._report.num_characters += num_characters(record)
             if isinstance(record, Conversation):
                 try:
                     yield self._template.render(shortened(record, self._enough, self._cuts[-1]))
                 except UnusableChatError as error:
-                    self._report.skip(str(error), record.origin)
-            elif record.is_first:
+                    self._skip(str(error), record)
+            else:
                 cause = 'plain text in a chat task (task = "text" learns text and conversations)'
-                self._report.skip(cause, record.origin)
+                self._skip(cause, record)
+
+    def _skip(self, cause: str, record: Record) -> None:
+        self._report.num_characters_lost += num_characters(record)
+        if isinstance(record, Conversation) or record.is_first:
+            self._report.skip(cause, record.origin)
 
     def _example(self, chat: RenderedChat, encoding: Encoding) -> Example:
         for cut, longer in pairwise(self._cuts):
@@ -168,6 +174,8 @@ class _ChatEncoder:
             )
         if is_long:
             self._report.warn(f"truncated to {limit}", origin)
+            share = 1 - offsets[:length][-1][1] / len(chat.text)
+            self._report.num_characters_lost += round(share * num_characters(chat.conversation))
         # The template's own tokens would dilute the share of unknown ones.
         self._unknown.count(example.tokens[example.is_target][:-1], origin)
         if self._unknown.id in ids:
@@ -342,18 +350,18 @@ def _plain_text(conversation: Conversation) -> str:
     )
 
 
-def _num_characters(record: Record) -> int:
+def num_characters(record: Record) -> int:
     return len(record.text if isinstance(record, Document) else _plain_text(record))
 
 
 def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
-    batch, num_characters = [], 0
+    batch, total = [], 0
     for item in items:
         batch.append(item)
-        num_characters += size(item)
-        if num_characters >= BATCH_CHARACTERS or len(batch) == BATCH_ROWS:
+        total += size(item)
+        if total >= BATCH_CHARACTERS or len(batch) == BATCH_ROWS:
             yield batch
-            batch, num_characters = [], 0
+            batch, total = [], 0
     if batch:
         yield batch
 

@@ -1,7 +1,7 @@
 """The data pipeline's shared types: records, examples, and a report."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 import numpy as np
@@ -122,6 +122,10 @@ class DataReport:
     """Files and rows, by cause."""
     warnings: dict[str, Note] = field(default_factory=dict)
     """Data that is trained on, but perhaps not as its owner expects."""
+    num_characters: int = 0
+    """The text in the records of a chat task."""
+    num_characters_lost: int = 0
+    """The part of it that is skipped or cut off."""
 
     def note_read(self, how: str, place: str) -> None:
         _add(self.read, how, place)
@@ -134,7 +138,8 @@ class DataReport:
 
     def restore(self, earlier: "DataReport") -> None:
         """Replaces all notes by those of `earlier`."""
-        self.read, self.skipped, self.warnings = earlier.read, earlier.skipped, earlier.warnings
+        for each in fields(self):
+            setattr(self, each.name, getattr(earlier, each.name))
 
     def lines(self) -> list[str]:
         """Returns the report as lines for the user."""

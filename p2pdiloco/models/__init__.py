@@ -25,5 +25,6 @@ sharding          Shards a model by FSDP2 among the ranks of the default process
 skeleton          A checkpoint's model without its weights, from the headers of its files.
 staging           Copies many tensors between an accelerator and one host vector in few transfers.
 towers            Drops the towers of a multimodal model: the parts that text does not use.
+untrained_tokens  Finds the tokens that a frozen head cannot produce.
 vision            Image classifiers: presets, any transformers configuration, any checkpoint.
 """

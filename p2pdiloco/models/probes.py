@@ -84,16 +84,6 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
 
 
 @torch.no_grad()
-def is_untrained_token(model: PreTrainedModel, token: int) -> bool:
-    """Whether a token seems absent from pre-training. Such tokens share nearly the same row in the
-    head, so nothing below the head can favour one of them."""
-    rows = model.get_output_embeddings().weight
-    if token >= len(rows):
-        return True
-    distances = torch.cat([(part - rows[token]).norm(dim=1) for part in rows.split(4096)])
-    return int((distances <= 0.01 * distances.median()).sum()) > 1
-
-
 def num_embeddings(model: PreTrainedModel) -> int:
     """The tokens that the model has a row for, also where an adapter wraps the embedding."""
     return len(model.get_input_embeddings().weight)

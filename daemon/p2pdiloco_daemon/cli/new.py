@@ -1,6 +1,7 @@
 """`p2pdiloco new FILE`: writes a run spec and its owner's key."""
 
 import argparse
+import os
 import re
 import shlex
 from contextlib import ExitStack
@@ -30,6 +31,7 @@ from p2pdiloco_daemon.cli.drafts import (
     vision_draft,
 )
 from p2pdiloco_daemon.cli.earlier import find_start
+from p2pdiloco_daemon.cli.fitting import fitted
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
 _DEFAULT_END = (
@@ -96,7 +98,7 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
         metavar="PATH",
         help="your validation files for text or chats, in the formats of --data; the loss is "
         "measured on them, and they are sent to the members (default: about 2 %% of --data is "
-        "held out)",
+        "held out, unless that is small)",
     )
     parser.add_argument(
         "--max-tokens",
@@ -206,6 +208,9 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
         notes.append(
             "the task is taken to be vision, which classifies images; --task chooses another"
         )
+    if not os.path.lexists(arguments.file):  # `train` also asks what an existing file should say
+        draft, chosen = fitted(draft, arguments.file.parent)
+        notes += chosen
     return draft.model_copy(update={"end": end}), notes
 
 

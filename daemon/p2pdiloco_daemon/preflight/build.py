@@ -1,5 +1,6 @@
 """Writes a run's genesis states and the files of its manifest."""
 
+import json
 import shutil
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -9,7 +10,9 @@ from pathlib import Path
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
+from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.image_folders import look_like_images
+from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
@@ -18,12 +21,13 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
-from p2pdiloco.models.checkpoint import load_checkpoint, loading
+from p2pdiloco.models.checkpoint import checkpoint_folder, load_checkpoint, loading
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
+from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.registry import TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import AdapterSpec
@@ -173,7 +177,10 @@ def _write_data(
     if draft.rl:
         return "rl", None, length
     if data_set is None:
-        return _task_without_data(inputs), None, length
+        task = _task_without_data(inputs)
+        if task == "chat" and not trains_head(model):
+            inputs.warnings += _out_of_reach(inputs, model, end_of_turn_ids(tokenizer))
+        return task, None, length
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
@@ -182,9 +189,12 @@ def _write_data(
         if len(tokenizer) > (num_rows := probes.num_embeddings(model)):
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
             held_out = held_out and (_embeddable(example, inputs, num_rows) for example in held_out)
-        first = next(examples)
-        examples, limit = chain([first], examples), draft.data.max_tokens
+        first, judge = next(examples), Judge(kind, tokenizer)
+        examples, limit = judge.observed(chain([first], examples)), draft.data.max_tokens
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
+    inputs.warnings += judge.warnings(inputs.report)
+    if not trains_head(model):
+        inputs.warnings += _out_of_reach(inputs, model, judge.key_tokens())
     facts = DataFacts(
         files=inputs.report,
         num_examples=written.num_examples,
@@ -199,6 +209,19 @@ def _write_data(
         num_copies=written.num_copies,
     )
     return draft.task or kind, facts, length if is_own else written.example_tokens_max
+
+
+def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> Iterator[str]:
+    """Warns of targets that the adapter cannot learn below its frozen head."""
+    tokenizer, folder = inputs.tokenizer, checkpoint_folder(str(inputs.model.checkpoint))
+    if untrained := untrained_tokens(model, folder, tokens, tokenizer.added_tokens_decoder):
+        ends = end_of_turn_ids(tokenizer)
+        names = [f"{'the end token ' * (t in ends)}{tokenizer.decode([t])!r}" for t in untrained]
+        yield (
+            f"the model has never learnt {', '.join(names[:8])}{', ...' * (len(names) > 8)}, and "
+            "with a frozen head it can hardly learn to write that; set adapter.targets = "
+            f"{json.dumps(targets_with_head(model))}, or take an instruct model"
+        )
 
 
 def _task_without_data(inputs: Inputs) -> TaskName:

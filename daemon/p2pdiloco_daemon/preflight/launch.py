@@ -37,6 +37,23 @@ class TrialRequest(BaseModel):
 TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType, Checked)
 
 
+class SurveyRequest(BaseModel):
+    draft: RunSpec
+    base: Path
+
+
+class Survey(BaseModel):
+    """The settings that a sample of the data calls for, and the reasons in words."""
+
+    sequence_length: int
+    targets: tuple[str, ...]
+    """Empty if the draft's will do."""
+    notes: list[str]
+
+
+SURVEY = ChildFunction("p2pdiloco_daemon.preflight.survey", SurveyRequest, NoneType, Survey)
+
+
 def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
     try:

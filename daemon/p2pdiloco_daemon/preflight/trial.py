@@ -17,7 +17,6 @@ from platformdirs import user_cache_path
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.inner_loop import InnerLoop
@@ -35,7 +34,7 @@ from p2pdiloco.models.fit import (
     smallest_fit,
     stored_precision,
 )
-from p2pdiloco.models.probes import is_untrained_token, require_same_logits
+from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragment_state import packed_state_bytes
 from p2pdiloco.optim.fragments import fragments_of
@@ -69,7 +68,7 @@ TRIAL_IMAGES = 8
 
 _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
-    "finite, that it is causal and knows its end token, that a node rebuilds it faithfully, or "
+    "finite, that it is causal, that a node rebuilds it faithfully, or "
     "that it takes a step; run `p2pdiloco check` on a member's machine, or watch the first to join"
 )
 
@@ -157,8 +156,6 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
         model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
-        if spec.data_format == "chat":
-            _warn_of_untrained_ends(inputs, model)
     untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained
@@ -184,17 +181,6 @@ def _room_for_base(spec: RunSpec) -> Room:
         return learner_bytes(spec, fit, traits_of(room.device))
 
     return find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
-
-
-def _warn_of_untrained_ends(inputs: Inputs, model: PreTrainedModel) -> None:
-    if any(each.requires_grad for each in model.get_output_embeddings().parameters()):
-        return
-    for token in end_of_turn_ids(inputs.tokenizer):
-        if is_untrained_token(model, token):
-            inputs.warnings.append(
-                f"the model has never learnt the end token {inputs.tokenizer.decode([token])!r}"
-                ", so with a frozen head it may not learn to stop; take its instruct version"
-            )
 
 
 def _segments_folder(request: TrialRequest) -> Path | None:

@@ -1,0 +1,51 @@
+"""Fits a new draft's sequence length and adapter targets to a sample of its data."""
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+from p2pdiloco_daemon.system.signals import interruptible
+
+SURVEY_S = 180
+"""For the imports on a busy machine, a tokenizer from the hub and the start of a dataset."""
+
+
+def fitted(draft: RunSpec, base: Path) -> tuple[RunSpec, list[str]]:
+    """Returns the draft and notes on what was changed. What cannot be read is left to `check`."""
+    checkpoint, data = draft.model.checkpoint, draft.data
+    has_text = draft.traits.has_sequences and (data.paths or data.dataset)
+    if not (checkpoint and has_text and _has_config(checkpoint, base)):
+        return draft, []
+    try:
+        base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
+        found = _survey(SurveyRequest(draft=draft, base=base))
+    except (UserError, ChildFailed, OSError) as error:
+        return draft, [f"the settings are not fitted to the data: {one_line(error)}"]
+    data = data.model_copy(update={"sequence_length": found.sequence_length})
+    if (adapter := draft.adapter) and found.targets:
+        adapter = adapter.model_copy(update={"targets": found.targets})
+    return draft.model_copy(update={"data": data, "adapter": adapter}), found.notes
+
+
+def _has_config(checkpoint: str, base: Path) -> bool:
+    """The draft's making has fetched it, or has warned that it could not."""
+    from huggingface_hub import try_to_load_from_cache  # imported late: most commands do without
+
+    if os.path.isdir(folder := os.path.normpath(base.resolve() / os.path.expanduser(checkpoint))):
+        return Path(folder, "config.json").exists()
+    return isinstance(try_to_load_from_cache(checkpoint, "config.json"), str)
+
+
+def _survey(request: SurveyRequest) -> Survey:
+    """Uses a child, since `train` goes on to run a peer, unless the libraries are here already."""
+    if "transformers" in sys.modules:
+        from p2pdiloco_daemon.preflight.survey import survey
+
+        return survey(request)
+    with interruptible():
+        return asyncio.run(call_in_child(SURVEY, request, Timeouts(total_s=SURVEY_S)))

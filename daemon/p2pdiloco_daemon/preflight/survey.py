@@ -1,0 +1,87 @@
+"""Reads a sample of a draft's data, and chooses the sequence length and the targets."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+
+from transformers import GenerationConfig, PretrainedConfig
+
+from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.examples import num_characters, to_examples
+from p2pdiloco.data.judgement import Judge
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import Record
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.call import serve
+
+SEQUENCE_LENGTH_MAX = 4096
+"""Every member needs memory for the longest example, so more than this is the owner's decision."""
+
+ROWS_READ, CHARACTERS_READ, EXAMPLES_MADE = 10_000, 1 << 24, 200
+"""Each takes about a second."""
+
+
+def survey(request: SurveyRequest) -> Survey:
+    """Raises UserError if the model or the data cannot be read."""
+    quiet_libraries()
+    draft, inputs = request.draft, Inputs(request.draft, request.base)
+    tokenizer, config = inputs.tokenizer, load_config(str(inputs.model.checkpoint))
+    positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    length, limit = draft.data.sequence_length, min(positions or 1 << 20, SEQUENCE_LENGTH_MAX)
+    data = draft.data.model_copy(update={"sequence_length": limit + 1})
+    wanted = draft.data_format if draft.task else None
+    task, examples = to_examples(_sample(inputs), data, wanted, tokenizer, inputs.report)
+    judge, notes = Judge(task, tokenizer), []
+    longest = max(len(each.tokens) for each in judge.observed(islice(examples, EXAMPLES_MADE)))
+    if task == "chat" and longest > length:
+        length = min(1 << (longest - 1).bit_length(), limit)
+        why = "the model takes no more" if limit == positions else "more takes much memory"
+        outcome = "so that the chats fit" if longest <= limit else f"which cuts some chats; {why}"
+        notes.append(f"data.sequence_length is {length:,} tokens, {outcome}")
+    targets: tuple[str, ...] = ()
+    if draft.adapter and (untrained := _untrained(inputs, config, judge.key_tokens())):
+        add_adapter(model := meta_model(config), draft.adapter, draft.seed)
+        if not trains_head(model):
+            targets = targets_with_head(model)
+            targets = (*draft.adapter.targets, targets[-1]) if draft.adapter.targets else targets
+            notes.append(
+                f"adapter.targets includes {targets[-1]}, because the data has tokens that the "
+                f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
+            )
+    return Survey(sequence_length=length, targets=targets, notes=notes)
+
+
+def _sample(inputs: Inputs) -> Iterator[Record]:
+    """Returns records of all lengths. The longest percent is not worth every member's memory."""
+    records, num_left = [], CHARACTERS_READ
+    for record in islice(read_records(inputs.draft.data, inputs.base, inputs.report), ROWS_READ):
+        records.append(record)
+        if (num_left := num_left - num_characters(record)) < 0:
+            break
+    records.sort(key=num_characters, reverse=True)
+    return iter(records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)])
+
+
+def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:
+    """Weights are not downloaded for this. Without them, an end of turn at which the model does not
+    stop is taken to be untrained, as it is in most base models."""
+    source, tokenizer = str(inputs.model.checkpoint), inputs.tokenizer
+    with loading(source):
+        model, added = meta_model(config), tokenizer.added_tokens_decoder
+        with suppress(FileNotFoundError):
+            return untrained_tokens(model, checkpoint_folder(source), tokens, added)
+    stops = config.get_text_config().eos_token_id
+    with suppress(OSError):
+        stops = GenerationConfig.from_pretrained(source).eos_token_id
+    stops = [tokenizer.eos_token_id, *(stops if isinstance(stops, list) else [stops])]
+    return [token for token in end_of_turn_ids(tokenizer) if token in tokens and token not in stops]
+
+
+if __name__ == "__main__":
+    serve(SURVEY, lambda request, _: survey(request))

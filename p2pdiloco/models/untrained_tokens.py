@@ -1,0 +1,88 @@
+"""Finds the tokens that a frozen head cannot produce, from a few of its rows in the checkpoint.
+
+A token that was added and never trained has the mean of all rows, zeros, or nearly the row of
+another such token. No adapter below the head can then make its logit stand out.
+"""
+
+import json
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.models.adapters import linear_layers
+from p2pdiloco.models.checkpoint import weight_files
+
+SAMPLE_ROWS = 1024
+"""Their mean is within a few percent of the rows' usual distance from the true one."""
+
+NEAR_CENTRE, NEAR_OTHER = 0.2, 0.02
+"""Distances, as shares of that usual one, within which a row counts as untrained."""
+
+_FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+
+
+def untrained_tokens(
+    model: PreTrainedModel, folder: Path, tokens: Sequence[int], added: Collection[int]
+) -> list[int]:
+    """Returns those of `tokens` that the checkpoint in `folder` has never learnt. `added` are the
+    tokenizer's added tokens. The model need not have weights."""
+    size = len(model.get_output_embeddings().weight)
+    tokens, sample = [t for t in tokens if t < size], range(0, size, -(-size // SAMPLE_ROWS))
+    others = {*(token for token in added if token < size), *range(size)[-8:], *sample}
+    wanted = [*tokens, *sorted(others - {*tokens})]
+    if not tokens or (rows := _head_rows(model, folder, wanted)) is None:
+        return []
+    ours, usual = rows[: len(tokens)], rows[[token in sample for token in wanted]]
+    radius = (usual - (mean := usual.mean(0))).norm(dim=1).median()
+    is_central = torch.minimum((ours - mean).norm(dim=1), ours.norm(dim=1)) <= NEAR_CENTRE * radius
+    has_twin = (torch.cdist(ours, rows) <= NEAR_OTHER * radius).sum(1) > 1
+    return [token for token, is_so in zip(tokens, is_central | has_twin, strict=True) if is_so]
+
+
+def trains_head(adapted: PreTrainedModel) -> bool:
+    return any(each.requires_grad for each in adapted.get_output_embeddings().parameters())
+
+
+def targets_with_head(adapted: PreTrainedModel) -> tuple[str, ...]:
+    """Returns the `adapter.targets` that name the adapted layers of the text model and its head."""
+    linear, names = set(linear_layers(adapted).values()), set()
+    for name, each in adapted.get_decoder().named_modules():
+        if hasattr(each, "get_base_layer") and not name.endswith("base_layer"):
+            base = each.get_base_layer()  # a router, which peft may adapt, cannot be named
+            if base in linear or any(weight.ndim == 3 for weight in base.parameters()):
+                names.add(name.rpartition(".")[2])
+    return (*sorted(names), _leaf(adapted, adapted.get_output_embeddings()))
+
+
+def _head_rows(model: PreTrainedModel, folder: Path, tokens: list[int]) -> Tensor | None:
+    """Reads the embedding in place of a head that is tied to it, or packed in 4 bits."""
+    shape = list(model.get_output_embeddings().weight.shape)
+    for end in (model.get_output_embeddings(), model.get_input_embeddings()):
+        ending = f".{_leaf(model, end)}.weight"
+        for name in (name for name in weight_files(folder) if name.endswith(".safetensors")):
+            with (folder / name).open("rb") as file:
+                if (rows := _rows_in(file, ending, shape, tokens)) is not None:
+                    return rows
+    return None
+
+
+def _rows_in(file: BinaryIO, ending: str, shape: list[int], tokens: list[int]) -> Tensor | None:
+    """Seeks by itself, since safetensors maps the whole file or reads the whole tensor."""
+    header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), 1 << 27)))
+    start, rows = file.tell(), bytearray()
+    for key, stored in header.items():
+        if f".{key}".endswith(ending) and stored["shape"] == shape and stored["dtype"] in _FLOATS:
+            dtype = _FLOATS[stored["dtype"]]
+            for token in tokens:
+                file.seek(start + stored["data_offsets"][0] + token * shape[1] * dtype.itemsize)
+                rows += file.read(shape[1] * dtype.itemsize)
+            return torch.frombuffer(rows, dtype=dtype).view(len(tokens), -1).float()
+    return None
+
+
+def _leaf(model: PreTrainedModel, module: torch.nn.Module) -> str:
+    return next(name for name, each in model.named_modules() if each is module).rpartition(".")[2]

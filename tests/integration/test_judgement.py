@@ -1,0 +1,110 @@
+"""`check` says when examples cannot teach what they are meant to, and `new` makes that rare."""
+
+import json
+from pathlib import Path
+
+import pytest
+from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
+
+from p2pdiloco.recipes import fine_tuning, with_defaults
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+
+SHORT = {"question": "Tea?", "answer": "Gladly."}
+LONG = "z" * 1500
+NEW = ["new", "run.toml", "--model", "base", "--data", "chats.jsonl", "--adapter", "lora"]
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_checkpoint(Path("base"), tiny_model(max_position_embeddings=8192))
+    write([SHORT])
+
+
+def write(rows: list[dict[str, object]]) -> None:
+    Path("chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def warnings_of(draft: RunSpec | None = None, folder: str = "first") -> str:
+    data = DataSpec(source="files", paths=("chats.jsonl",))
+    draft = with_defaults(draft or fine_tuning("a", "base", data, AdapterSpec(), 128))
+    build_run(inputs := Inputs(draft, Path()), Path(folder), is_kept=False)
+    return "\n".join(inputs.warnings)
+
+
+def new() -> RunSpec:
+    assert main(NEW) == 0
+    return read_spec_file(Path("run.toml"))
+
+
+@pytest.mark.parametrize(
+    ("row", "count", "may_not_stop"),
+    [
+        (SHORT | {"answer": LONG}, 10, True),
+        (SHORT | {"answer": LONG}, 1, False),
+        (SHORT | {"question": LONG}, 1, False),
+        (SHORT | {"answer": None}, 10, False),
+        (SHORT | {"weight": 0}, 10, False),
+    ],
+)
+def test_much_lost_data_and_lost_ends_are_pointed_out(
+    row: dict[str, object], count: int, may_not_stop: bool
+) -> None:
+    write([SHORT] * 30 + [row] * count)
+    said = warnings_of()
+    assert "% of the data is skipped or cut off" in said
+    assert ("may not stop" in said) == may_not_stop
+
+
+def test_a_small_loss_is_not() -> None:
+    write([SHORT] * 30 + [SHORT | {"answer": None}])
+    assert warnings_of() == ""
+
+
+@pytest.mark.parametrize(("size", "length"), [(100, 1024), (1500, 2048), (9000, 4096)])
+def test_new_chooses_a_length_that_fits_within_a_limit(
+    size: int, length: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write([SHORT] * 500 + [SHORT | {"answer": "z" * size}] * 20)
+    draft = new()
+    assert (draft.data.sequence_length, draft.adapter) == (length, AdapterSpec())
+    assert ("cuts some chats" in capsys.readouterr().out) == (size > length)
+
+
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out")  # GPT-2 has two kinds of linear layer
+@pytest.mark.parametrize(
+    ("kind", "model_type", "options"),
+    [
+        ("mean", "llama", {}),
+        ("zero", "gpt2", {}),
+        ("twin", "qwen3_moe", {"num_experts": 2, "num_experts_per_tok": 1}),
+    ],
+)
+def test_an_untrained_token_is_pointed_out_unless_new_has_added_the_head(
+    kind: str, model_type: str, options: dict[str, int]
+) -> None:
+    rows = (model := tiny_model(model_type, **options)).lm_head.weight.data
+    rows[END_OF_TURN] = {"mean": rows.mean(0), "zero": 0, "twin": rows[-1]}[kind]
+    write_checkpoint(Path("base"), model)
+    said, draft = warnings_of(), new()
+    assert "never learnt the end token '<end>'" in said
+    assert json.dumps(draft.adapter.targets) in said and len(draft.adapter.targets) > 3
+    assert ("experts" in draft.adapter.targets) == bool(options)
+    assert "never learnt" not in warnings_of(draft, "second")
+
+
+@pytest.mark.parametrize("stop", [0, END_OF_TURN])
+def test_without_weights_new_adds_the_head_if_the_model_does_not_stop_at_a_turn(stop: int) -> None:
+    write_checkpoint(Path("base"), tiny_model(eos_token_id=stop))
+    Path("base/model.safetensors").unlink()
+    assert ("lm_head" in new().adapter.targets) == (stop != END_OF_TURN)
+
+
+def test_new_works_with_data_that_cannot_be_read(capsys: pytest.CaptureFixture[str]) -> None:
+    write([])
+    assert new().data.sequence_length == 1024
+    assert "not fitted to the data: chats.jsonl: the file is empty" in capsys.readouterr().out
