@@ -4,6 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 
 from p2pdiloco.data.spool import Spool
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import listed
 
 HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
@@ -14,6 +16,14 @@ DISTINCT_MIN = 200
 
 REPEATS_MAX = 3
 """A row that is repeated more than so many times as often as others is meant to be learnt."""
+
+ALL_TRAINED_FILE = "all-trained.txt"
+"""Lies beside shards of which nothing is held out. As a file, it means nothing to older nodes."""
+
+ALL_TRAINED = (
+    "the data is too small or repetitive to spare examples, so all of it is trained on; the loss "
+    "is measured on training examples, and says nothing about others"
+)
 
 _RUN_BYTES, _STRIDE = 48, 16
 """An overlap of their sum is always found."""
@@ -60,6 +70,11 @@ def hold_out(spool: Spool, tokens_of: Callable[[bytes], bytes]) -> list[bytes]:
             chosen.add(row)
             num_left -= cost[row]
     return [row for row in candidates if row in chosen]
+
+
+def is_all_trained(spec: RunSpec) -> bool:
+    """Whether the run's held-out shard has training examples."""
+    return bool(listed(spec, f"data/{ALL_TRAINED_FILE}"))
 
 
 def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:

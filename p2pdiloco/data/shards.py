@@ -25,7 +25,16 @@ from typing import TYPE_CHECKING, TypeVar, overload
 
 import numpy as np
 
-from p2pdiloco.data.held_out import DISTINCT_MIN, HELD_OUT_MAX, Copies, distinct, hold_out, spread
+from p2pdiloco.data.held_out import (
+    ALL_TRAINED,
+    ALL_TRAINED_FILE,
+    DISTINCT_MIN,
+    HELD_OUT_MAX,
+    Copies,
+    distinct,
+    hold_out,
+    spread,
+)
 from p2pdiloco.data.packing import pack
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.spool import Spool, row_offsets
@@ -45,14 +54,6 @@ SHARDS_MAX = 1024
 
 SHARD_EXAMPLES_MAX = (1 << 26) - 1
 """A stream's cursor has room for this many; `write_shards` stays well below it."""
-
-ALL_TRAINED_FILE = "all-trained.txt"
-"""Lies beside shards of which nothing is held out. As a file, it means nothing to older nodes."""
-
-ALL_TRAINED = (
-    "the data is too small or repetitive to spare examples, so all of it is trained on; the loss "
-    "is measured on training examples, and says nothing about others"
-)
 
 E = TypeVar("E")
 """The type that a shard's rows are read as."""

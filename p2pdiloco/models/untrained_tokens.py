@@ -85,4 +85,5 @@ def _rows_in(file: BinaryIO, ending: str, shape: list[int], tokens: list[int]) -
 
 
 def _leaf(model: PreTrainedModel, module: torch.nn.Module) -> str:
-    return next(name for name, each in model.named_modules() if each is module).rpartition(".")[2]
+    path: str = next(name for name, each in model.named_modules() if each is module)
+    return path.rpartition(".")[2]

@@ -5,9 +5,9 @@ import json
 from pydantic import BaseModel
 from rich.filesize import decimal
 
+from p2pdiloco.data.held_out import ALL_TRAINED
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.shards import ALL_TRAINED
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
@@ -387,9 +387,8 @@ def _held_out_lines(data: DataFacts) -> list[str]:
     if not data.num_held_out:
         return [ALL_TRAINED]
     if data.validation_files is None:
-        return [f"left out: {data.num_copies:,} more that repeat held-out ones"] * bool(
-            data.num_copies
-        )
+        copies = f"left out: {data.num_copies:,} more that repeat held-out ones"
+        return [copies] if data.num_copies else []
     count = f"{data.num_validation:,} example{'s' * (data.num_validation > 1)}"
     if data.num_held_out < data.num_validation:
         count = f"an even sample of the {count}"

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 
+from p2pdiloco.data.held_out import ALL_TRAINED, is_all_trained
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
@@ -115,6 +116,8 @@ class Provisioner:
             self._report.set_data_source("read by the attached script")
         if self.shards:
             self._report.set_data_source("carried by the run, fetched from peers as needed")
+            if is_all_trained(self._spec):
+                self._report.add_data_note(ALL_TRAINED)
         return []
 
     async def _fetch(self, *prefixes: str) -> None:

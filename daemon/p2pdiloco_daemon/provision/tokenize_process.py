@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from p2pdiloco.data.held_out import ALL_TRAINED
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
@@ -62,7 +63,8 @@ def _write_tokens(
     made = write_shards(examples, kind, tokenizer, length, folder, data.max_tokens)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
-    return f"{counts}, {made.num_held_out:,} held out"
+    held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
+    return counts + held_out
 
 
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:

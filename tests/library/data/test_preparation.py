@@ -17,9 +17,10 @@ from local_hub import LocalHub, local_hub
 from pyarrow import parquet
 
 from p2pdiloco.data import examples, preparation
+from p2pdiloco.data.held_out import ALL_TRAINED_FILE
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.shards import ALL_TRAINED_FILE, Shard, write_shards
+from p2pdiloco.data.shards import Shard, write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec

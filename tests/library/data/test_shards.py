@@ -12,8 +12,9 @@ import pytest
 from token_builders import small_tokenizer
 
 from p2pdiloco.data.examples import to_examples
+from p2pdiloco.data.held_out import ALL_TRAINED_FILE
 from p2pdiloco.data.records import DataReport, Document, Example
-from p2pdiloco.data.shards import ALL_TRAINED_FILE, Shard, ShardSummary, write_shards
+from p2pdiloco.data.shards import Shard, ShardSummary, write_shards
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.data.tokenizer import byte_tokenizer
 from p2pdiloco.errors import StoreError, UserError
