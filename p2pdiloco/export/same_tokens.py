@@ -8,7 +8,7 @@ from tokenizers import Tokenizer
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizer import auto_tokenizer, tokenizer_in_file
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UserError
 
 _AWKWARD = "It's  12,345.6 o'CLOCK!\n\n7. Cafe\u0301 \ufb01t\t日本語 (x_y) \r\n  8 "
 _CONTEXT_TOKENS = 6
@@ -31,7 +31,7 @@ def differences(
     try:
         in_file, auto = tokenizer_in_file(str(source)), auto_tokenizer(str(source), config)
     except UserError as error:
-        yield f"AutoTokenizer fails on the model's files: {one_line(error.__cause__ or error)}"
+        yield f"AutoTokenizer fails: {error}"
         return
     for key in ("bos_token", "eos_token"):
         if (own := getattr(ours, key)) not in (None, other := getattr(auto, key)):

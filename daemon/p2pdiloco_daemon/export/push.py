@@ -30,7 +30,7 @@ NOT_UPLOADED = "base/*"
 """The base that comes with an adapter, which its owner has not put on the hub."""
 _SUPERSEDED = (
     *("model*.safetensors", "model.safetensors.index.json", "config.json"),
-    *("adapter_config.json", "adapter_model.safetensors"),
+    *("adapter_config.json", "adapter_model.safetensors", "system_message.txt"),
 )
 """Files of an earlier export in the repository. Readers would take them for a part of the new
 one."""
