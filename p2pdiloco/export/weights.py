@@ -62,7 +62,7 @@ def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: P
     if hub := spec.manifest and spec.manifest.hub:
         built.save_adapter(folder, hub.repository, hub.revision)
         return
-    built.save_adapter(folder, str(_original_base(spec) or files.base))
+    built.save_adapter(folder, str(_original_base(spec, folder) or files.base))
     (folder / BASE_FOLDER).mkdir()
     Origin(spec, files).write_files(folder / BASE_FOLDER)
     for name in (file.name for file in listed(spec, "base/")):
@@ -88,13 +88,15 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
         config["torch_dtype"] = name
 
 
-def _original_base(spec: RunSpec) -> Path | None:
-    """Returns the folder that the spec names, if it is on this machine and unchanged."""
-    folder = Path(os.path.abspath(os.path.expanduser(str(spec.model.checkpoint))))
-    digests = {folder / Path(file.name).name: file.sha256 for file in listed(spec, "base/")}
-    with suppress(OSError):
-        if all(path.is_file() and sha256_of(path) == digests[path] for path in digests):
-            return folder
+def _original_base(spec: RunSpec, export: Path) -> Path | None:
+    """Returns the folder that the spec names, if it is on this machine and unchanged. A relative
+    path starts at the spec file, which is looked for in the working directory and at the export."""
+    digests = {Path(file.name).name: file.sha256 for file in listed(spec, "base/")}
+    for root in (Path(), export, *export.absolute().parents):
+        folder = Path(os.path.abspath(root / os.path.expanduser(str(spec.model.checkpoint))))
+        with suppress(OSError):
+            if all((folder / n).is_file() and sha256_of(folder / n) == digests[n] for n in digests):
+                return folder
     return None
 
 
