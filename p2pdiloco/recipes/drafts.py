@@ -25,6 +25,9 @@ from p2pdiloco.spec import (
 FINE_TUNING_EPOCHS = 3
 """As in the trainers of transformers and TRL."""
 
+CHATS_SEEN_MIN, EPOCHS_MAX = 300, 20
+"""Three epochs of a few chats are a few steps, most of them in the warm-up, and teach no fact."""
+
 SEQUENCE_LENGTH = 1024
 """Most chats fit, and even GPT-2 knows that many positions."""
 
@@ -62,6 +65,11 @@ def fine_tuning(
         data=data.model_copy(update={"sequence_length": sequence_length}),
         inner=InnerSpec(learning_rate=fine_tuning_rate(width, has_adapter=adapter is not None)),
     )
+
+
+def epochs_for(num_chats: int) -> int:
+    """Returns the epochs of a fine-tuning whose owner names no end."""
+    return min(EPOCHS_MAX, max(FINE_TUNING_EPOCHS, math.ceil(CHATS_SEEN_MIN / num_chats)))
 
 
 def sequence_length_for(config: Mapping[str, object]) -> int:

@@ -9,7 +9,8 @@ from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.train_spec import spec_file_for
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 
@@ -108,3 +109,11 @@ def test_new_works_with_data_that_cannot_be_read(capsys: pytest.CaptureFixture[s
     write([])
     assert new().data.sequence_length == 1024
     assert "not fitted to the data: chats.jsonl: the file is empty" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("count", "epochs"), [(1, 20), (20, 15), (100, 3)])
+def test_few_chats_get_more_epochs_and_train_finds_that_run_again(count: int, epochs: int) -> None:
+    write([SHORT] * count)
+    assert new().end.epochs == epochs
+    arguments = build_parser().parse_args(["train", *NEW[1:]])
+    assert spec_file_for(arguments) == Path("run.toml")

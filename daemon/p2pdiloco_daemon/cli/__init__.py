@@ -11,7 +11,7 @@ drafts           Builds a draft from the options `--model` and `--data`.
 earlier          Resolves a `--model` that is the result of an earlier training.
 export           `p2pdiloco export DIR`: writes the model as a Hugging Face checkpoint.
 finish           `p2pdiloco finish`: ends the run, at once or after a cool-down.
-fitting          Fits a new draft's sequence length and adapter targets to a sample of its data.
+fitting          Fits a new draft's sequence length, targets and epochs to a sample of its data.
 forked           The entry point of a forked command: ORDER_FD OUTPUT_FD SUPERVISOR_FD.
 freshness        Reads how far the model in a directory is, and whether it is the final one.
 goodput_plot     Plots goodput over chips for `p2pdiloco simulate`, with published values.

@@ -1,4 +1,4 @@
-"""Fits a new draft's sequence length and adapter targets to a sample of its data."""
+"""Fits a new draft's sequence length, targets and epochs to a sample of its data."""
 
 import asyncio
 import os
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.signals import interruptible
@@ -29,7 +29,8 @@ def fitted(draft: RunSpec, base: Path) -> tuple[RunSpec, list[str]]:
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if (adapter := draft.adapter) and found.targets:
         adapter = adapter.model_copy(update={"targets": found.targets})
-    return draft.model_copy(update={"data": data, "adapter": adapter}), found.notes
+    changes = {"data": data, "adapter": adapter, "end": EndSpec(epochs=found.epochs)}
+    return draft.model_copy(update=changes), found.notes
 
 
 def _has_config(checkpoint: str, base: Path) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import get_args
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, new_model
+from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, new_model
 from p2pdiloco.registry import DATA_TASKS, TASKS
 from p2pdiloco.spec import (
     VISION_PRESETS,
@@ -35,8 +35,8 @@ from p2pdiloco_daemon.cli.fitting import fitted
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
 
 _DEFAULT_END = (
-    f"the run ends after {FINE_TUNING_EPOCHS} epochs, and its learning rate decays towards that "
-    "end; --epochs or --end-tokens chooses another"
+    "the run ends after {}, and its learning rate decays towards that end; --epochs or "
+    "--end-tokens chooses another"
 )
 _NO_END = (
     "the run has no end, so its learning rate does not decay and the model will be worse; epochs "
@@ -162,7 +162,8 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         type=positive_number_of("epochs"),
         metavar="N",
         help="end it after N times the tokens of the training data, such as 2 or 0.5 (default "
-        f"with --model: {FINE_TUNING_EPOCHS}, except for rl and --own-data)",
+        f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few chats; none for rl "
+        "and --own-data)",
     )
 
 
@@ -197,9 +198,14 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
     if arguments.eval_data:
         draft = _with_eval_data(draft, arguments.eval_data, arguments.file.parent)
     end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), start.notes
+    if not os.path.lexists(arguments.file):  # `train` also asks what an existing file should say
+        draft, chosen = fitted(draft, arguments.file.parent)
+        notes += chosen
     if arguments.model and not is_rl and end == EndSpec():
-        end = end if arguments.own_data else EndSpec(epochs=FINE_TUNING_EPOCHS)
-        notes.append(_DEFAULT_END if end.epochs else _NO_END)
+        epochs = draft.end.epochs or FINE_TUNING_EPOCHS
+        end = end if arguments.own_data else EndSpec(epochs=epochs)
+        why = ", so that its few chats are learnt by heart" * (epochs > FINE_TUNING_EPOCHS)
+        notes.append(_DEFAULT_END.format(f"{epochs:g} epochs{why}") if end.epochs else _NO_END)
     if draft.data.dataset:
         notes.append(
             f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"
@@ -208,9 +214,6 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
         notes.append(
             "the task is taken to be vision, which classifies images; --task chooses another"
         )
-    if not os.path.lexists(arguments.file):  # `train` also asks what an existing file should say
-        draft, chosen = fitted(draft, arguments.file.parent)
-        notes += chosen
     return draft.model_copy(update={"end": end}), notes
 
 

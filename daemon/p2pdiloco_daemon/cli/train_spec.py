@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
+from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, read_spec_file
 from p2pdiloco_daemon.cli.bootstrap import find_run
@@ -96,6 +96,9 @@ def _why_other(path: Path, arguments: argparse.Namespace) -> str | None:
         if owner_key_path(path).exists() and path.exists():
             raise  # a mistake in an edited spec must not start a second run
         return "is no run's description" if path.exists() else "has a key of that name beside it"
+    may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
+    if may_be_fitted and arguments.model and not (arguments.epochs or arguments.end_tokens):
+        wanted = wanted.model_copy(update={"end": found.end})
     changes = [
         each for each in differences(found, wanted, ("it has", "now")) if _SUBJECT.match(each)
     ]

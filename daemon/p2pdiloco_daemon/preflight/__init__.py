@@ -14,7 +14,7 @@ report         The report of a check, as JSON and as text.
 room           Finds room for a model on this machine, and loads a run's base there as it is stored.
 run_writing    The steps of building a run that do not depend on its task.
 signing        Turns a draft into a run: builds it, tries it and signs it.
-survey         Reads a sample of a draft's data, and chooses the sequence length and the targets.
+survey         Reads a sample of a draft's data, and chooses length, targets and epochs.
 trial          Tries a draft as a node would run it: same logits, and one training step.
 unsigned_keys  Keeps `data.eval_paths` in the first peer's directory, so that a change is noticed.
 vision_build   Builds a vision run, whose classes and head follow from its images.

@@ -48,6 +48,7 @@ class Survey(BaseModel):
     sequence_length: int
     targets: tuple[str, ...]
     """Empty if the draft's will do."""
+    epochs: int
     notes: list[str]
 
 

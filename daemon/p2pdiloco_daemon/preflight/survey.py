@@ -1,6 +1,5 @@
-"""Reads a sample of a draft's data, and chooses the sequence length and the targets."""
+"""Reads a sample of a draft's data, and chooses the sequence length, targets and epochs."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
@@ -15,6 +14,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
+from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -36,7 +36,10 @@ def survey(request: SurveyRequest) -> Survey:
     length, limit = draft.data.sequence_length, min(positions or 1 << 20, SEQUENCE_LENGTH_MAX)
     data = draft.data.model_copy(update={"sequence_length": limit + 1})
     wanted = draft.data_format if draft.task else None
-    task, examples = to_examples(_sample(inputs), data, wanted, tokenizer, inputs.report)
+    records = _first_records(inputs)
+    # The longest percent is not worth every member's memory.
+    sample = records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)]
+    task, examples = to_examples(iter(sample), data, wanted, tokenizer, inputs.report)
     judge, notes = Judge(task, tokenizer), []
     longest = max(len(each.tokens) for each in judge.observed(islice(examples, EXAMPLES_MADE)))
     if task == "chat" and longest > length:
@@ -54,18 +57,18 @@ def survey(request: SurveyRequest) -> Survey:
                 f"adapter.targets includes {targets[-1]}, because the data has tokens that the "
                 f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
             )
-    return Survey(sequence_length=length, targets=targets, notes=notes)
+    epochs = epochs_for(len(records)) if task == "chat" else FINE_TUNING_EPOCHS
+    return Survey(sequence_length=length, targets=targets, epochs=epochs, notes=notes)
 
 
-def _sample(inputs: Inputs) -> Iterator[Record]:
-    """Returns records of all lengths. The longest percent is not worth every member's memory."""
+def _first_records(inputs: Inputs) -> list[Record]:
+    """Returns the start of the data, from its longest record to its shortest."""
     records, num_left = [], CHARACTERS_READ
     for record in islice(read_records(inputs.draft.data, inputs.base, inputs.report), ROWS_READ):
         records.append(record)
         if (num_left := num_left - num_characters(record)) < 0:
             break
-    records.sort(key=num_characters, reverse=True)
-    return iter(records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)])
+    return sorted(records, key=num_characters, reverse=True)
 
 
 def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:
