@@ -140,8 +140,6 @@ def examine(folder: Path, facts: Sequence[Fact], earlier: Sequence[Fact]) -> dic
     found["peft, in other words"] = _marked(peft, facts, is_reworded=True)
     if earlier:
         found["peft, the earlier facts"] = _marked(peft, earlier)
-    with model.disable_adapter():
-        found["the base, ending or not"] = _marked(lambda asked: (peft(asked)[0], True), facts)
     return found
 
 
