@@ -77,6 +77,11 @@ def is_all_trained(spec: RunSpec) -> bool:
     return bool(listed(spec, f"data/{ALL_TRAINED_FILE}"))
 
 
+def scored_on(spec: RunSpec) -> str:
+    """Returns the word that goes before the run's "loss"."""
+    return "training-set" if is_all_trained(spec) else "held-out"
+
+
 def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:
     """Returns the first different rows, at most `count`."""
     found = dict[bytes, None]()

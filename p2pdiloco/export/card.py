@@ -14,6 +14,7 @@ from typing import Any
 from huggingface_hub import ModelCard, ModelCardData
 from yaml import YAMLError
 
+from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.spec import RunSpec
 
@@ -88,7 +89,8 @@ def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[
     yield "Data", _data(spec)
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
     yield f"{spec.traits.unit.title()}s", f"{count}, in {outcome.num_merges:,} merges"
-    yield "Held-out reward" if spec.traits.rolls_out else "Held-out loss", outcome.held_out
+    name = "reward" if spec.traits.rolls_out else "loss"
+    yield f"{scored_on(spec).capitalize()} {name}", outcome.held_out
 
 
 def _system_section(system: str) -> str:

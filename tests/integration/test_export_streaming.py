@@ -138,10 +138,10 @@ def test_the_export_is_whole_before_it_is_scored(
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.0)
     assert export(member, tmp_path / "out") == 0
     said = capsys.readouterr()
-    assert "held-out loss: not measured, since that has failed: no such kernel" in said.out
+    assert "training-set loss: not measured, since that has failed: no such kernel" in said.out
     assert "writing the model: 100 % of" in said.err
     assert export(member, tmp_path / "unscored", "--no-evaluate") == 0
-    assert "held-out loss: not measured\n" in capsys.readouterr().out
+    assert "training-set loss: not measured\n" in capsys.readouterr().out
     first, *others = (
         {p.name: p.read_bytes() for p in each.iterdir()} for each in tmp_path.iterdir()
     )

@@ -144,7 +144,7 @@ def run(arguments: argparse.Namespace) -> int:
         accuracy = "" if scored.accuracy is None else f"; accuracy {scored.accuracy:.1%}"
         when = f"at {scored.tokens:,} {unit}s"
         score = f"{scale.of(scored.loss):.4f}" + f" nats per {unit}" * (not scale.is_reward)
-        print(f"held-out {scale.name}: {score}, {when}{accuracy}")
+        print(f"{scale.title}: {score}, {when}{accuracy}")
         if scored.is_average:
             print("it is an average of the merged models up to then")
     else:
@@ -152,7 +152,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(_which_model(exported.averages))
         if not_final is None:
             print("the run is finished, so no newer one will come")
-        print(f"held-out {scale.name}: {exported.held_out}")
+        print(f"{scale.title}: {exported.held_out}")
     for warning in (*exported.warnings, *filter(None, [not_final])):
         print(f"warning: {warning}", file=sys.stderr)
     _tell_what_it_needs(arguments.directory)

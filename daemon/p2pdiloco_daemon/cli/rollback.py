@@ -109,9 +109,7 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
         log = owned.files.orders()
         order = owned.files.issue(log, owner, Rollback(kept.targets))
     scale = _scale(owned)
-    loss = (
-        "" if kept.loss is None else f", with a held-out {scale.name} of {scale.of(kept.loss):.4f}"
-    )
+    loss = "" if kept.loss is None else f", with a {scale.title} of {scale.of(kept.loss):.4f}"
     print(f"the run goes back to version {kept.version} of {_age(kept)}{loss}")
     print(f"it has merged {known.tokens_merged:,} tokens, and that state {kept.tokens:,}")
     if log.has_finish:
@@ -126,7 +124,7 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
 
 
 def _scale(owned: OwnedRun) -> Scale:
-    return Scale(owned.spec.traits.rolls_out)
+    return Scale.of_run(owned.spec)
 
 
 def _age(kept: KeptState) -> str:
@@ -135,7 +133,7 @@ def _age(kept: KeptState) -> str:
 
 def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
     best, scale = best_of(states), _scale(owned)
-    rows = [("version", "taken", "tokens", f"held-out {scale.name}", "")]
+    rows = [("version", "taken", "tokens", scale.title, "")]
     for kept in reversed(states):
         loss = "-" if kept.loss is None else f"{scale.of(kept.loss):.4f}"
         mark = "best" if kept is best else ""

@@ -114,7 +114,7 @@ def export_checkpoint(
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
-    exported = replace(exported, scale=Scale(spec.traits.rolls_out))
+    exported = replace(exported, scale=Scale.of_run(spec))
     held_out = _first_peer_s_score(node_directory, exported, anchors) or _why_unscored(task)
     system, private = _system_message(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:

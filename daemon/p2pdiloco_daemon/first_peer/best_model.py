@@ -12,10 +12,12 @@ from typing import NamedTuple
 import numpy as np
 from pydantic import BaseModel
 
+from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import payload_digest
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.storage.files import (
     disk_access,
@@ -48,6 +50,15 @@ class Scale(NamedTuple):
     """How people read a stored loss. That of an rl run is the negative of its reward."""
 
     is_reward: bool = False
+    scored_on: str = "held-out"
+
+    @classmethod
+    def of_run(cls, spec: RunSpec) -> "Scale":
+        return cls(spec.traits.rolls_out, scored_on(spec))
+
+    @property
+    def title(self) -> str:
+        return f"{self.scored_on} {self.name}"
 
     @property
     def name(self) -> str:
@@ -57,7 +68,7 @@ class Scale(NamedTuple):
         return 0.0 - loss if self.is_reward else loss
 
     def words(self, loss: float) -> str:
-        return f"held-out {self.name} {self.of(loss):.4f}"
+        return f"{self.title} {self.of(loss):.4f}"
 
 
 def best_path(directory: Path) -> Path:

@@ -85,9 +85,10 @@ class Evaluator:
         curves: CurveWriter,
         average: RunningAverage | None = None,
         keeper: Keeper | None = None,
+        scored_on: str = "held-out",
     ) -> None:
         self._average, self._keeper = average, keeper
-        self._scale = Scale(node.state.config.rolls_out)
+        self._scale = Scale(node.state.config.rolls_out, scored_on)
         self.best = describe_best(directory)
         self.problem: str | None = None
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
@@ -393,7 +394,7 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
 
 
 def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
-    what = f"held-out {scale.name}" + f" in {final.precision}" * (final.precision != "float32")
+    what = scale.title + f" in {final.precision}" * (final.precision != "float32")
     if base is None:
         return f"{what}: {scale.of(final.loss):.4f} after training"
     words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"

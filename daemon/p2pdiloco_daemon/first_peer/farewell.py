@@ -27,13 +27,14 @@ def farewell(
     unit = options.signed.spec.traits.unit
     lines = [f"the run is finished after {tokens:,} {unit}s; {how}"]
     if scores.samples:
-        lines += ["held-out prompts, with the likeliest answers before and after training:", ""]
+        kind = Scale.of_run(options.signed.spec).scored_on
+        lines += [f"{kind} prompts, with the likeliest answers before and after training:", ""]
         lines += [_side_by_side(each, min(width, COLUMNS_MAX)) for each in scores.samples]
     results = scores.comparison, scores.comparison_problem
     lines += [printable(each) for each in results if each]
     if scores.problem and not scores.comparison:
-        name = Scale(options.signed.spec.traits.rolls_out).name
-        lines.append(f"there is no final held-out {name}: {printable(scores.problem)}")
+        name = Scale.of_run(options.signed.spec).title
+        lines.append(f"there is no final {name}: {printable(scores.problem)}")
     return "\n".join([*lines, *_models(options, scores)])
 
 
@@ -74,12 +75,12 @@ def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:
     """Names the final and the best model, and how to get them unless the command exports."""
     unit, command = options.signed.spec.traits.unit, options.export_command
     accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
-    scale = Scale(options.signed.spec.traits.rolls_out)
+    scale = Scale.of_run(options.signed.spec)
     last, top = (
         (scores.reward, scores.best_reward) if scale.is_reward else (scores.loss, scores.best_loss)
     )
     is_scored = last is not None and not scores.problem
-    score = f" (held-out {scale.name} {last:.4f}{accuracy})" if is_scored else ""
+    score = f" ({scale.title} {last:.4f}{accuracy})" if is_scored else ""
     lines = [] if options.exports else [f"the final model{score}: {command}"]
     if top is not None and top != last:
         best = f"{top:.4f}, at {scores.best_tokens:,} {unit}s"

@@ -90,8 +90,8 @@ def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
 def following(
     options: FirstPeerOptions, page_url: str, why_unscored: str | None, no_room: str | None
 ) -> list[str]:
-    scale = Scale(options.signed.spec.traits.rolls_out)
-    best = f"and the best one by held-out {scale.name}"
+    scale = Scale.of_run(options.signed.spec)
+    best = f"and the best one by {scale.title}"
     if why_unscored:
         best = f"but no best one: {why_unscored}"
     elif no_room and scale.is_reward:

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
@@ -105,7 +106,13 @@ class Observer:
         if shell.node.state.config.by_invite:
             self._keeper = Keeper(options.owner_files, shell.node.state, shell.storage)
         self._evaluator = Evaluator(
-            options.directory, shell.node, shell.storage, curves, node.average, self._keeper
+            options.directory,
+            shell.node,
+            shell.storage,
+            curves,
+            node.average,
+            self._keeper,
+            scored_on(options.signed.spec),
         )
         self._evaluator.problem = self.why_unscored
         threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them

@@ -12,6 +12,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Protocol, Self
 
+from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
@@ -134,6 +135,7 @@ class StatusBuilder:
         run = view.Run(id=self.node_dir.run_id, name="")
         if spec:
             run = replace(run, name=spec.name, task=spec.task_name, unit=spec.traits.unit)
+            run = replace(run, scored_on=scored_on(spec))
         if spec and network and self._core:
             access = run_status.access(spec, network.addresses(), network.refusals())
         return view.Status(

@@ -99,6 +99,9 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
             continue
         if section[name] is not None or _is_awaited(figure, document):
             row = _row(figure, name, document | section, unit_of(document))
+            if kind := document.get("run", {}).get("scored_on"):
+                row["label"] = row["label"].replace("Held-out", kind.capitalize())
+                row["note"] = row["note"].replace("held-out", kind)
             cards.setdefault(figure.card, []).append(row)
     return cards
 

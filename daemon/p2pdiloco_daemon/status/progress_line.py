@@ -69,7 +69,9 @@ def losses_of(status: Status) -> Iterator[str]:
     """Yields the newest figures that say how good the model is."""
     if status.overview:
         if curve := status.overview.evaluation.curve:
-            yield f"held-out loss {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
+            yield f"{status.run.scored_on} loss {curve[-1][1]:.3f}" + " at the start" * (
+                not curve[-1][0]
+            )
         if curve := status.overview.evaluation.reward_curve:
             yield f"held-out reward {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
     elif status.learning:

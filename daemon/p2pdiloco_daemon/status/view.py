@@ -62,6 +62,8 @@ class Run:
     task: str | None = None
     unit: str = "token"
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
+    scored_on: str = "held-out"
+    """Or "training-set", if the data is too small to hold any out. The keys keep their names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -116,3 +116,10 @@ def test_the_command_reads_a_node_of_the_first_release() -> None:
     del document["members"][0]["invite_name"]
     del document["learner"]["fit"], document["learner"]["held_out_loss_per_token"]
     assert "held out      2.600 nats per byte" in command.summary(document)
+
+
+def test_a_loss_on_training_examples_is_not_called_held_out() -> None:
+    run = view.Run(id="beef", name="facts", scored_on="training-set")
+    own = replace(status(), run=run, learning=None, rollouts=None)
+    for shown in (rows(own), rows(replace(own, overview=OVERVIEW))):
+        assert "Training-set loss" in shown and "held-out" not in str(shown).lower()

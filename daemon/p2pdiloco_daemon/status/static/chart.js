@@ -245,6 +245,10 @@ function wordsFor(status) {
   const { run, overview, learner } = status;
   const words = { ...(status.learning ? (overview ? RUN_REWARD_CHART : REWARD_CHART) : overview ? RUN_CHART : LOSS_CHART) };
   if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
+  if (run.scored_on === "training-set") {
+    words.heldOut = "training set";
+    words.why += " The data is too small to hold any out, so this shows only what is memorized.";
+  }
   if (learner?.is_script) Object.assign(words, SCRIPT_WORDS);
   if (overview && !status.learning && (overview.evaluation.problem || status.state === "finished")) words.empty = "No curve.";
   return { ...words, unit: inUnit(words.unit, run), over: inUnit(words.over, run), at: (x) => inUnit(words.at(x), run) };

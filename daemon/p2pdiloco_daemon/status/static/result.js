@@ -2,12 +2,12 @@
 
 import { byId, el, fill, setText } from "./text.js";
 
-export function drawResult({ overview }) {
+export function drawResult({ overview, run }) {
   const { comparison, comparison_problem: problem, samples = [] } = overview?.evaluation ?? {};
   byId("result-card").hidden = !comparison;
   if (!comparison) return;
   setText("result-loss", `${comparison[0].toUpperCase()}${comparison.slice(1)}.`);
-  setText("result-why", problem || (samples.length ? "Held-out prompts, with the likeliest answer of each model." : ""));
+  setText("result-why", problem || (samples.length ? `Prompts of the ${run.scored_on === "training-set" ? "training" : "held-out"} data, with the likeliest answer of each model.` : ""));
   fill(byId("samples"), samples.map(({ prompt, before, after }) => el("dl", "",
     part("Prompt", "read", { text: prompt }), part("Before training", "written", before), part("After training", "written", after))));
 }
