@@ -17,6 +17,7 @@ from p2pdiloco.data.records import Progress
 from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
+from p2pdiloco.models.earlier import BASE_FOLDER
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
 from p2pdiloco.spec import RunSpec
@@ -24,8 +25,6 @@ from p2pdiloco.spec.files import RunFiles, listed, sha256_of
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
-BASE_FOLDER = "base"
-"""In an adapter's export: the checkpoint, unless that is on the hub."""
 
 
 def dtype_of(precision: Precision) -> torch.dtype:

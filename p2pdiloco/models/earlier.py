@@ -17,6 +17,8 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import AdapterSpec
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+BASE_FOLDER = "base"
+"""In an exported adapter, a base that is not on the hub."""
 
 _LORA_MATRIX = re.compile(r".*?([^.]+)(\.base_layer)*\.lora_([AB]\.weight|embedding_[AB])")
 _KEEPS_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
@@ -77,11 +79,11 @@ def adapter_config(folder: Path) -> dict[str, Any]:
 
 
 def base_of(folder: Path) -> str:
-    """Returns the checkpoint that an adapter names: a folder, or else a name on the hub. A relative
-    path may start at the working directory, at the adapter's folder, or above that."""
+    """Returns an adapter's base: the one that it carries, the folder that it names, or else a name
+    on the hub. A relative path may start at the working directory, at `folder`, or above that."""
     name = str(adapter_config(folder).get("base_model_name_or_path") or "")
     roots = [Path(), folder, *Path(os.path.abspath(folder)).parents] if name else []
-    for path in (root / os.path.expanduser(name) for root in roots):
+    for path in (folder / BASE_FOLDER, *(root / os.path.expanduser(name) for root in roots)):
         if os.path.isfile(path / "config.json"):
             return str(path)
     if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*)?", name):

@@ -86,14 +86,14 @@ class _BlockProduct(torch.autograd.Function):
     """Multiplies by a frozen matrix, which both passes widen a block of rows at a time."""
 
     @staticmethod
-    @torch.autocast("cpu", enabled=False)
     def forward(context: Any, hidden_h: Tensor, weight_vh: Tensor) -> Tensor:
         context.num_rows = max(1, BLOCK_VALUES // weight_vh.shape[1])
         context.blocks = torch.split(weight_vh.detach(), context.num_rows)
-        return torch.cat([hidden_h @ block.float().T for block in context.blocks], -1)
+        with torch.autocast("cpu", enabled=False):
+            return torch.cat([hidden_h @ block.float().T for block in context.blocks], -1)
 
     @staticmethod
-    @torch.autocast("cpu", enabled=False)
     def backward(context: Any, *gradients: Tensor) -> tuple[Any, None]:
         parts = zip(torch.split(gradients[0], context.num_rows, -1), context.blocks, strict=True)
-        return sum(part @ block.float() for part, block in parts), None
+        with torch.autocast("cpu", enabled=False):
+            return sum(part @ block.float() for part, block in parts), None

@@ -111,6 +111,20 @@ def test_our_own_adapter_comes_back_with_its_template() -> None:
     assert (task.files.tokenizer / template.name).read_text().startswith("Hello")
 
 
+def test_our_own_adapter_on_experts_comes_back() -> None:
+    sizes = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+    write_checkpoint(Path("base"), tiny_model("qwen3_moe", **sizes))
+    new("base", "--adapter", "lora")
+    task = signed()
+    anchors = [each + 0.02 for each in genesis_anchors(FIRST, task.spec)]
+    set_weights(model := task.model(), task.spec, anchors)
+    task.export(anchors, Path("ours"), adapter_only=True)
+    for folder in ("base", SPEC.parent, FIRST):  # as on another machine
+        shutil.rmtree(folder)
+    assert new("ours") == 0
+    torch.testing.assert_close(first_logits(signed()), probe_logits(model), atol=1e-4, rtol=1e-4)
+
+
 def test_an_adapter_and_its_base_come_from_the_hub(tmp_path: Path) -> None:
     logits = trained(PLAIN["rslora"])
     config = Path("earlier/adapter_config.json")

@@ -183,7 +183,7 @@ def _gguf_type(word: str) -> str:
 
 def _tell_what_it_needs(directory: Path) -> None:
     from p2pdiloco.export.lessons import SYSTEM_FILE
-    from p2pdiloco.export.weights import BASE_FOLDER
+    from p2pdiloco.models.earlier import BASE_FOLDER
 
     if (system := directory / SYSTEM_FILE).exists():
         print(

@@ -13,7 +13,6 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import SYSTEM_FILE
 from p2pdiloco.export.modelfile import end_tokens_of
-from p2pdiloco.export.weights import BASE_FOLDER
 from p2pdiloco.models import earlier
 from p2pdiloco.models.accelerators import activate, float_type
 from p2pdiloco.models.checkpoint import auto_class
@@ -121,8 +120,7 @@ def _load(directory: Path) -> PreTrainedModel:
     """Loads a whole model, or an adapter on its base."""
     source, revision = str(directory), None
     if is_adapter := (directory / earlier.ADAPTER_CONFIG).exists():
-        carried = earlier.adapter_folder(source) / BASE_FOLDER
-        source = str(carried) if (carried / "config.json").exists() else earlier.base_of(directory)
+        source = earlier.base_of(earlier.adapter_folder(source))
         revision = earlier.adapter_config(directory).get("revision")
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
     model = load_model(
