@@ -56,7 +56,8 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
         "listen": control,
         "id": options.identity_path,
         "hostAddrs": listen,
-        "dhtServer": 1,
+        # A public host serves p2pd's DHT under either flag, but see `relay.py`.
+        "dht" if options.reachability == "public" else "dhtServer": 1,
         "idleTimeout": "30s",
         "persistentConnMaxMsgSize": 4 << 20,
         "connManager": 1,

@@ -3,9 +3,11 @@
 p2pd has two relay services, one with go-libp2p's defaults (128 KiB per connection, 2 minutes) and
 one with the limits of its flags (4 GiB, 30 minutes). Every p2pd runs the first; the second comes up
 when it is told or finds out that it can be dialed. Which of the two answers is in the answer, so
-whoever wants a slot reads the limit that it is granted. A host that is public from the start runs
-into a race between both, so a second p2pd asks the first for a slot, and we start the first again
-until it is the right one. (Circuit relay v2 is specified in libp2p specs, relay.)
+whoever wants a slot reads the limit that it is granted. (See libp2p specs, circuit relay v2.)
+
+In a host that is public from the start, the service that registers last stays. That is the right
+one unless p2pd's main goroutine yields in between, as it often does with several threads or with
+`-dhtServer`. We avoid both, let a second p2pd ask for a slot, and start again if it is too small.
 """
 
 import asyncio
@@ -28,7 +30,7 @@ GRANTED_BYTES_MIN = 1 << 30
 """The least limit per relayed connection. The default service grants less and truncates bodies."""
 
 STARTS_MAX = 20
-"""With one thread about every second start is right: one in a million is not after twenty."""
+"""Nearly every start is right, but a busy machine may also miss the probe's deadline."""
 
 ADDRESSES_MAX = 6
 """The most addresses announced per relay; more would leave our record no room for another's."""

@@ -1,8 +1,15 @@
-"""Reading what a relay grants out of its answer."""
+"""Starting a relay, and reading what it grants out of its answer."""
+
+import asyncio
+from pathlib import Path
 
 import pytest
 
-from p2pdiloco_bootstrap.libp2p.relay import ADDRESSES_MAX, slot_in
+from p2pdiloco_bootstrap.libp2p import relay as relay_module
+from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
+from p2pdiloco_bootstrap.libp2p.relay import ADDRESSES_MAX, running_relay, slot_in
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.addresses import encode
 from p2pdiloco_bootstrap.membership.identity import Identity, base58_decode
@@ -59,3 +66,51 @@ def test_the_addresses_through_the_relay_are_read() -> None:
     slot = slot_in(protobuf.pack([(1, 2), (3, reservation), (5, 100)]))
     assert slot.addresses == (f"{at}/p2p/{relay}/p2p-circuit",)
     assert not slot.is_good
+
+
+def start_relay(key: Path, may_relay: bool = True) -> None:
+    async def main() -> None:
+        peer = Identity.load_or_create(key).peer_id
+        options = HostOptions(identity_path=key, reachability="public", may_relay=may_relay)
+        with socket_prefix(key) as sockets:
+            arguments = p2pd_arguments(options, "/ip4/127.0.0.1/tcp/0", f"/unix{sockets}p2pd.sock")
+            async with running_relay(arguments, peer, sockets):
+                pass
+
+    asyncio.run(main())
+
+
+@pytest.mark.loopback
+def test_a_relay_seldom_needs_a_second_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With `-dhtServer`, up to two starts in three are wrong. The system may still spoil one."""
+    monkeypatch.setattr(relay_module, "STARTS_MAX", 1)
+    for _ in range(12):
+        start_relay(tmp_path / "key")
+    assert caplog.text.count("this relay carries 131072 bytes") <= 2
+
+
+@pytest.mark.loopback
+def test_a_relay_that_never_starts_right_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(relay_module, "STARTS_MAX", 2)
+    start_relay(tmp_path / "key", may_relay=False)
+    assert caplog.text.count("bytes per connection only") == 1
+
+
+@pytest.mark.loopback
+def test_a_public_host_serves_the_dht_by_which_p2pd_finds_addresses(tmp_path: Path) -> None:
+    async def main() -> str:
+        listen = ("127.0.0.1", 0)
+        public = HostOptions(identity_path=tmp_path / "a", listen=listen, reachability="public")
+        other = HostOptions(identity_path=tmp_path / "b", listen=listen)
+        async with open_host(public) as first, open_host(other) as member:
+            await member.connect(first.peer_id, await first.addresses())
+            protocol, (_, writer) = await member._control.negotiate(first.peer_id, [kademlia])
+            writer.transport.abort()
+            return protocol
+
+    kademlia = "/ipfs/kad/1.0.0"
+    assert asyncio.run(main()) == kademlia
