@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.signed import SignedSpec, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
@@ -28,8 +29,10 @@ def test_the_same_draft_is_signed_as_the_same_bytes(path: Path) -> None:
     """So no default has changed, and old nodes can join a new run that uses nothing new."""
     signed = signed_in(path)
     assert signed.spec.genesis
-    run = read_spec_file(path.with_suffix(".toml")).with_genesis(signed.spec.genesis)
-    assert canonical_bytes(run) == signed.spec_bytes
+    draft = read_spec_file(path.with_suffix(".toml"))
+    if path.parent.name != "0.1.0":  # It had no recipes.
+        draft = with_defaults(draft.model_copy(update={"defaults": path.parent.name[:3]}))
+    assert canonical_bytes(draft.with_genesis(signed.spec.genesis)) == signed.spec_bytes
 
 
 def test_a_missing_key_has_its_default(path: Path) -> None:
