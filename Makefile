@@ -14,12 +14,13 @@ export GOMP_SPINCOUNT ?= 0
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test test-all test-gpu check style types imports format docs clean
+.PHONY: help install demo test test-slice test-all test-gpu check style types imports format docs clean
 
 help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the tests, with a sample of the seeds (TESTS=tests/library for some)"
-	@echo "make test-all the tests with every seed and case"
+	@echo "make test-slice a minute of further seeds, drawn by the commit (COMMIT=... for another's)"
+	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
 	@echo "make check    style, types, import rules"
 	@echo "make format   rewrite the sources as 'make style' wants them"
@@ -47,8 +48,13 @@ demo: $(VENV)/installed
 test: $(VENV)/installed-dev
 	$(BIN)/python -m pytest -m "not exhaustive" $(or $(TESTS),$(AT_ONCE))
 
+# Only the simulator's seeds, which give the same history on every machine.
+COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null || date +%F)
+test-slice: $(VENV)/installed-dev
+	$(BIN)/python -m pytest -v -m "further_seed and not slow" --slice=$(COMMIT) tests/library/simulation
+
 test-all: $(VENV)/installed-dev
-	$(BIN)/python -m pytest $(or $(TESTS),$(AT_ONCE))
+	$(BIN)/python -m pytest $(if $(PART),--part=$(PART)) $(or $(TESTS),$(AT_ONCE))
 
 test-gpu: $(VENV)/installed-dev
 	$(BIN)/python -m pytest tests/devices --device=$(or $(DEVICE),auto)

@@ -1,6 +1,10 @@
-"""Shares the tests out among the workers of `make test`, and keeps them off the system's bus."""
+"""Chooses the tests of a part or a slice, shares them out among the workers of `make test`, and
+keeps them off the system's bus."""
 
 import os
+import re
+import time
+from hashlib import sha256
 
 import pytest
 from xdist.remote import Producer
@@ -12,23 +16,57 @@ os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 collect_ignore = ["devices"]
 """`test_devices.py` runs them in a child."""
 
+SLICE_CASES, SLICE_S = 24, 50.0
+"""A slice has so many cases, and begins none after this time: `.ci/run` has 90 s to spare."""
+
+_STARTED = time.monotonic()
+
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
-    """The tests of a file stay with one worker, in their order; simulated ones share nothing."""
-
     def _split_scope(self, nodeid: str) -> str:
-        file, _, _ = nodeid.partition("::")
-        return nodeid if "/simulation/" in file else file
+        return _scope(nodeid)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", metavar="K/N", help="run the K-th of N parts of the tests")
+    parser.addoption("--slice", metavar="COMMIT", help="run the few cases that this text draws")
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
     return ByFile(config, log)
 
 
+@pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Workers begin with what may take longest, so that none is left with it in the end."""
+    if part := config.getoption("part"):
+        items[:] = _part(items, part)
+    if commit := config.getoption("slice"):
+        items.sort(key=lambda item: sha256(f"{commit} {item.nodeid}".encode()).digest())
+        del items[SLICE_CASES:]
+    # Workers begin with what may take longest, so that none is left with it in the end.
     if hasattr(config, "workerinput"):
         items.sort(key=_allowed_s, reverse=True)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.config.getoption("slice") and time.monotonic() - _STARTED > SLICE_S:
+        pytest.skip("the slice's time is up")
+
+
+def _part(items: list[pytest.Item], part: str) -> list[pytest.Item]:
+    """Deals the scopes out in turn, so that each part gets its share of every folder."""
+    match = re.fullmatch(r"(\d+)/(\d+)", part)
+    if not (match and 1 <= int(match[1]) <= int(match[2])):
+        raise pytest.UsageError(f"expected a part such as 2/8, from 1/8 to 8/8, got {part}")
+    scopes = sorted({_scope(item.nodeid) for item in items})
+    chosen = set(scopes[int(match[1]) - 1 :: int(match[2])])
+    return [item for item in items if _scope(item.nodeid) in chosen]
+
+
+def _scope(nodeid: str) -> str:
+    """The tests of a file stay together, in their order; simulated ones share nothing."""
+    file, _, _ = nodeid.partition("::")
+    return nodeid if "/simulation/" in file else file
 
 
 def _allowed_s(item: pytest.Item) -> float:

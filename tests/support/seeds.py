@@ -4,5 +4,6 @@ import pytest
 
 
 def seeds(total: int, quick: int) -> list[object]:
-    rest = (pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(quick, total))
-    return [*range(quick), *rest]
+    """Only a test that is quick enough for `make test` offers its further seeds to a slice."""
+    marks = [pytest.mark.exhaustive, *([pytest.mark.further_seed] if quick else [])]
+    return [*range(quick), *(pytest.param(seed, marks=marks) for seed in range(quick, total))]
