@@ -1,0 +1,33 @@
+# The quick tests with the newest Python, and the newest dependencies that pyproject.toml admits.
+name: Newest
+
+on:
+  schedule:
+    - cron: "43 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    env:
+      OMP_NUM_THREADS: 1
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: 3.x
+          check-latest: true
+      - name: Install without constraints.txt
+        run: |
+          python -m pip install --upgrade pip
+          python -m pip install torch --index-url https://download.pytorch.org/whl/cpu
+          python -m pip install --editable . --group dev
+          python -m pip freeze
+      - name: Test, except in network namespaces
+        run: env -u CI python -m pytest -m "not exhaustive" --numprocesses logical --no-loadscope-reorder
