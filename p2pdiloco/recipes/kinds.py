@@ -7,12 +7,14 @@ its base and overrides keys.
 from typing import Any, TypeAlias
 
 from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
-from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
+from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec
 
 Recipe: TypeAlias = dict[str, Any]
 
 NEW_MODEL_STEPS = 3
 """H and P for a model that starts from random weights, where learners drift apart fastest."""
+
+SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum": 0.9}
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
@@ -52,9 +54,12 @@ def _quorum_recipe(draft: RunSpec) -> Recipe:
         base = lora_fine_tuning() if draft.adapter else full_fine_tuning()
         return vision_fine_tuning(base) if is_vision else base
     if is_vision:
-        is_vit = model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
-        return vit() if is_vit else vision()
+        return vit() if is_vit(model) else vision()
     return pretraining(width_of(model))
+
+
+def is_vit(model: ModelSpec) -> bool:
+    return model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
 
 
 def secured() -> Recipe:
@@ -101,8 +106,7 @@ def pretraining(width: int) -> Recipe:
     optimizer = best_optimizer(width, InnerSpec().batch_size * DataSpec().sequence_length)
     return scaled() | {
         **optimizer_settings(optimizer, width),
-        "inner.muon_learning_rate": 0.012,
-        "inner.muon_momentum": 0.9,
+        **SCALED_MUON,
         "sync.inner_steps": NEW_MODEL_STEPS,
         "sync.num_fragments": NEW_MODEL_STEPS,
     }

@@ -1,24 +1,31 @@
 """Resolves drafts without the key `defaults`, as release 0.3.0 did. Frozen: files rely on it.
 
-Such a file may have been written for 0.1.0 or 0.2.0, and the keys that it sets tell for which. One
-that sets none of them gets the recipes of 0.3, but exact verification of rollouts. That is not what
-0.2.0 gave it, which is in `release_0_2.py`. Better settings belong in `kinds.py`.
+The keys that such a file sets decide which parts of the recipes of 0.3 in `kinds.py` it gets, and
+where it keeps the rounds of 0.1.0 or 0.2.0. What 0.2.0 itself made of it is in `release_0_2.py`.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
-from p2pdiloco.recipes.inner import width_of
+from p2pdiloco.recipes import kinds
+from p2pdiloco.recipes.inner import best_optimizer, optimizer_settings, width_of
 from p2pdiloco.spec import RunSpec
 
 Keys = Mapping[str, Any]
 
+
+def table_of(recipe: kinds.Recipe, table: str, *keys: str) -> dict[str, Any]:
+    """Returns the recipe's values for these keys of a table, or for all of them."""
+    found = {path.partition(".")[2]: recipe[path] for path in recipe if path.startswith(table)}
+    return {key: found[key] for key in keys or found}
+
+
 ADAPTIVE: Keys = {"adaptive": True, "keep_in_flight": 0.75}
 SPARSE: Keys = {"wire": "sparse", "merge": "senders"}
 ERROR_FEEDBACK: Keys = {"error_decay": 0.97, "error_lookahead": 0.5}
-SCALED: Keys = {"adaptive": True, "keep_in_flight": 1.0, "merge": "mean"}
-SCALED_SPARSE: Keys = {"wire": "sparse", "error_decay": 1.0, "error_lookahead": 1.0}
-SCALED_OUTER: Keys = {"learning_rate": 1.0, "momentum": 0.0}
+SCALED = table_of(kinds.scaled(), "sync", "adaptive", "keep_in_flight", "merge")
+SCALED_SPARSE = table_of(kinds.scaled(), "sync", "wire", "error_decay", "error_lookahead")
+SCALED_OUTER = table_of(kinds.scaled(), "outer")
 
 _MERGE_KEYS = {"merge", "keep_in_flight", "error_decay", "error_lookahead"}
 ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adaptive"}
@@ -49,7 +56,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
     is_new_text_model = not (model.checkpoint or model.module or draft.rl or is_vision)
     if is_new_text_model and "learning_rate" not in draft.inner.model_fields_set:
         gossip_scales = draft.sync.gossips and draft.sync.adaptive and draft.inner.autoscale
-        fill("inner", _text_inner(draft, autoscales or gossip_scales))
+        fill("inner", text_inner(draft, width_of(model), autoscales or gossip_scales))
     if not (model.module or draft.rl):
         fill("inner", {"schedule": "linear"})
     fill("sync", ADAPTIVE)
@@ -124,57 +131,46 @@ def _periods(draft: RunSpec) -> Keys:
         return {}
     if sync.strategy != "quorum" or draft.model.checkpoint or draft.model.module:
         return {"inner_steps": max(6, sync.num_fragments, sync.overlap_steps + 1)}
-    steps = 4 if draft.data_format == "images" else 3
+    is_vision = draft.data_format == "images"
+    steps = kinds.vision()["sync.inner_steps"] if is_vision else kinds.NEW_MODEL_STEPS
     count = sync.num_fragments if "num_fragments" in sync.model_fields_set else steps
     return {"inner_steps": max(steps, count, sync.overlap_steps + 1), "num_fragments": count}
 
 
-def _text_inner(draft: RunSpec, autoscales: bool) -> Keys:
-    inner, width = draft.inner, width_of(draft.model)
-    keys = {key: getattr(inner, key) for key in ("muon_momentum", "betas", "weight_decay")}
-    keys |= {"optimizer": inner.optimizer, "muon_learning_rate": inner.muon_learning_rate}
-    rate = min(3e-3, max(2e-4, 1.2e-3 * 128 / width))
-    muon_pays = inner.batch_size * draft.data.sequence_length >= 2 * width
-    if inner.optimizer == "muon" if "optimizer" in inner.model_fields_set else muon_pays:
-        keys |= {"optimizer": "muon", "muon_learning_rate": 0.012 if autoscales else 0.02}
-        if autoscales:
-            keys |= {"muon_momentum": 0.9, "betas": (0.9, 0.99), "weight_decay": 0.03}
-            rate *= 2.5
-    return keys | {"learning_rate": float(f"{rate:.2g}")}
+def text_inner(draft: RunSpec, width: int, autoscales: bool) -> Keys:
+    """Returns the optimizer of a new language model. Unscaled, its Muon is that of 0.2.0."""
+    inner, optimizer = draft.inner, draft.inner.optimizer
+    if "optimizer" not in inner.model_fields_set:
+        optimizer = best_optimizer(width, inner.batch_size * draft.data.sequence_length)
+    if optimizer == "muon" and autoscales:
+        return table_of(kinds.SCALED_MUON | optimizer_settings("muon", width), "inner")
+    return table_of(optimizer_settings("adamw", width), "inner") | {
+        "optimizer": optimizer,
+        "muon_learning_rate": 0.02 if optimizer == "muon" else inner.muon_learning_rate,
+        "muon_momentum": inner.muon_momentum,
+    }
 
 
 def vision_inner(draft: RunSpec) -> Keys:
-    model, keys = draft.model, {"batch_size": 32, "learning_rate": 1e-3, "weight_decay": 0.05}
-    is_vit = model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
-    if is_vit and not draft.inner.model_fields_set & {"optimizer", "learning_rate"}:
-        return {**keys, "optimizer": "muon", "muon_learning_rate": 0.02}
-    return keys
+    is_tuned = draft.inner.model_fields_set & {"optimizer", "learning_rate"}
+    recipe = kinds.vit() if kinds.is_vit(draft.model) and not is_tuned else kinds.vision()
+    return table_of(dict(recipe.items() - kinds.scaled().items()), "inner")
 
 
 def _gossip(draft: RunSpec) -> dict[str, Keys]:
-    sync = draft.sync
+    sync, given = draft.sync, draft.sync.model_fields_set
     if not sync.gossips:
         return {"sync": {"mix_wire": sync.mix_wire}}
     if draft.model.module or _papers_gossip_keys(draft):
         return {"sync": {"adaptive": False}} if sync.wire == "sparse" else {}
-    is_new, given = draft.model.checkpoint is None, sync.model_fields_set
-    num_fragments = sync.num_fragments if "num_fragments" in given or not is_new else 1
-    overlap_steps = sync.overlap_steps if "overlap_steps" in given else 1
-    keys = {
-        "adaptive": True,
-        "keep_in_flight": 0.0,
-        "mix_wire": "sparse",
-        "num_fragments": num_fragments,
-        "overlap_steps": overlap_steps,
-        "inner_steps": max(num_fragments, overlap_steps + 1),
-    }
-    if sync.strategy == "factored" and not given & {"wire", "merge"}:
-        keys |= {"wire": "sparse", "merge": "mean"}
-    return {
-        "sync": keys,
-        "inner": {"schedule": "linear", "autoscale": True},
-        "outer": {"learning_rate": 1.2 if is_new else 1.0, "momentum": 0.0},
-    }
+    is_factored = sync.strategy == "factored" and not given & {"wire", "merge"}
+    kind = kinds.factored if is_factored else kinds.gossip
+    recipe = kind(kinds.scaled(), draft.model.checkpoint is None)
+    keys = table_of(recipe, "sync") | {key: getattr(sync, key) for key in given}
+    del keys["error_decay"]  # It comes with the sparse rounds, if at all.
+    steps = max(keys["num_fragments"], keys["overlap_steps"] + 1)
+    keys |= {"inner_steps": steps, "keep_in_flight": 0.0}
+    return {"sync": keys, "inner": table_of(recipe, "inner"), "outer": table_of(recipe, "outer")}
 
 
 def _papers_gossip_keys(draft: RunSpec) -> list[str]:

@@ -1,18 +1,17 @@
 """Resolves drafts with `defaults = "0.2"`, as release 0.2.0 resolved every file. Frozen."""
 
-from p2pdiloco.recipes.inner import width_in, width_of
+from p2pdiloco.recipes.inner import width_of
 from p2pdiloco.recipes.legacy import (
     ADAPTIVE,
     ROUND_KEYS,
     Keys,
     filled,
     is_sparse,
+    text_inner,
     unscaled_sparse,
     vision_inner,
 )
 from p2pdiloco.spec import RunSpec
-
-_USUAL_WIDTH = 768
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
@@ -49,15 +48,7 @@ def _is_for_fixed_rounds(draft: RunSpec) -> bool:
 
 def _text_inner(draft: RunSpec) -> Keys:
     """0.2.0 did not look for a width in a composite model's `text_config`."""
-    inner, model = draft.inner, draft.model
-    outermost = {**(model.config or {}), "text_config": None}
-    width = width_of(model) if model.preset else width_in(outermost) or _USUAL_WIDTH
-    optimizer = inner.optimizer
-    if "optimizer" not in inner.model_fields_set:
-        muon_pays = inner.batch_size * draft.data.sequence_length >= 2 * width
-        optimizer = "muon" if muon_pays else "adamw"
-    return {
-        "optimizer": optimizer,
-        "learning_rate": float(f"{min(3e-3, max(2e-4, 1.2e-3 * 128 / width)):.2g}"),
-        "muon_learning_rate": 0.02 if optimizer == "muon" else inner.muon_learning_rate,
-    }
+    model = draft.model
+    outermost = model.model_copy(update={"config": {**(model.config or {}), "text_config": None}})
+    keys = text_inner(draft, width_of(outermost), autoscales=False)
+    return {key: keys[key] for key in ("optimizer", "learning_rate", "muon_learning_rate")}
