@@ -44,7 +44,7 @@ def encode_parts(
 ) -> bytes:
     """`encode` of the concatenation of `parts`, which is never in memory as a whole."""
     quantizer, pieces = QUANTIZERS[wire], _as_pieces(parts, num_values)
-    if quantizer is SPARSE and density is not None:
+    if is_sparse(wire) and density is not None:
         return payload_of((SPARSE.pack(piece, density) for piece in pieces), num_values, wire)
     return payload_of(map(quantizer.pack, pieces), num_values, wire)
 
@@ -81,7 +81,7 @@ class EncodedVector:
         self.shape = (num_values,)
         self._frames = list(_frames(view, num_values))
         self._quantizer = QUANTIZERS[wire]
-        self.is_sparse = self._quantizer is SPARSE
+        self.is_sparse = is_sparse(wire)
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
         self._last: tuple[int, Vector] | None = None
         """The last decoded piece is cached, since it may hold many small tensors."""
@@ -123,6 +123,11 @@ class EncodedVector:
         return np.frombuffer(packed, np.uint8), size
 
 
+def is_sparse(wire: WireFormat) -> bool:
+    """Whether the codec sends only a share of the values, its density."""
+    return QUANTIZERS[wire] is SPARSE
+
+
 def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireFormat]) -> WireFormat:
     """Returns the format that the header names, or else the first, whose decoder will refuse it."""
     named = bytes(payload[: len(_MAGIC) + 1])
@@ -131,7 +136,7 @@ def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireForm
 
 def expected_bytes(num_values: int, wire: WireFormat, density: float | None = None) -> int:
     """Estimates the size of a payload, for planning. That of a dense one is its upper bound."""
-    if QUANTIZERS[wire] is not SPARSE:
+    if not is_sparse(wire):
         return max_encoded_bytes(num_values, wire)
     return _HEADER.size + round(num_values * bytes_per_value(density or DENSITY_DEFAULT))
 

@@ -7,7 +7,13 @@ sent alone, however little it weighs.
 
 from collections.abc import Iterator, Sequence
 
-from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector, encode_parts, payload_of
+from p2pdiloco.compress.codec import (
+    PIECE_VALUES,
+    EncodedVector,
+    encode_parts,
+    is_sparse,
+    payload_of,
+)
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
 from p2pdiloco.optim.fragments import Fragment
@@ -24,7 +30,7 @@ def merge_payload(
     density: float | None = None,
 ) -> bytes:
     """The encoded merge, cut to `density` if the codec is sparse; ValueError as `merge`."""
-    if wire != "sparse" or rule not in ("senders", "mean"):
+    if not is_sparse(wire) or rule not in ("senders", "mean"):
         parts = merged_parts(deltas, weights, fragment, rule)
         return encode_parts(parts, fragment.size, wire, density)
     density = DENSITY_DEFAULT if density is None else density

@@ -13,7 +13,13 @@ from random import Random
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector, encode_parts, max_encoded_bytes, wire_among
+from p2pdiloco.compress.codec import (
+    EncodedVector,
+    encode_parts,
+    is_sparse,
+    max_encoded_bytes,
+    wire_among,
+)
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
@@ -106,7 +112,7 @@ class Replica:
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
-        self.is_sparse = wire == "sparse"
+        self.is_sparse = is_sparse(wire)
         self.is_robust = is_robust
         self.scratch = Allocator()
         self._outer_learning_rate = outer_learning_rate

@@ -81,15 +81,14 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
             f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
             'the outer step for "mean"; set sync.merge = "mean" or inner.autoscale = false'
         )
-    is_sparse = sync.wire == "sparse"
     if spec.traits.rolls_out and spec.plans_rounds and sync.merge == "mean":
         return None
-    if spec.autoscales or follows_links(spec) or is_sparse == (sync.merge == "senders"):
+    if spec.autoscales or follows_links(spec) or sync.is_sparse == (sync.merge == "senders"):
         return None
     return (
         f'sync.wire "{sync.wire}" with sync.merge "{sync.merge}" is likely to train worse: where '
         'autoscale has no effect, "sparse" and "senders" belong together; set sync.merge = '
-        + ('"senders" and outer.learning_rate = 0.7' if is_sparse else '"mean"')
+        + ('"senders" and outer.learning_rate = 0.7' if sync.is_sparse else '"mean"')
     )
 
 
@@ -134,7 +133,7 @@ def _idle_warning(draft: RunSpec) -> str | None:
         return (
             "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
         )
-    if draft.sync.rules != "0.3" and not with_defaults(draft).plans_rounds:
+    if draft.sync.has_newer_rules and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None
 

@@ -101,7 +101,7 @@ def _tuning(draft: RunSpec, sync_keys: set[str]) -> list[str]:
 def _is_for_fixed_rounds(draft: RunSpec) -> bool:
     """Returns whether the draft was written for the spec's own defaults, as those of 0.1.0 were."""
     sync, asks_for_scaling = draft.sync, draft.inner.autoscale and _autoscales(draft, None)
-    if sync.adaptive or sync.wire == "sparse" or asks_for_scaling:
+    if sync.adaptive or sync.is_sparse or asks_for_scaling:
         return False
     return bool(_tuning(draft, ROUND_KEYS) or sync.strategy != "quorum" or draft.rl)
 
@@ -119,7 +119,7 @@ def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
 def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
     sync = draft.sync
     if "wire" in sync.model_fields_set:
-        return sync.wire == "sparse"
+        return sync.is_sparse
     if "merge" in sync.model_fields_set:
         return sync.merge == "senders" or (autoscales and not draft.adapter)
     return sync.strategy == "quorum" and not (draft.rl or draft.adapter)
@@ -162,7 +162,7 @@ def _gossip(draft: RunSpec) -> dict[str, Keys]:
     if not sync.gossips:
         return {"sync": {"mix_wire": sync.mix_wire}}
     if draft.model.module or _papers_gossip_keys(draft):
-        return {"sync": {"adaptive": False}} if sync.wire == "sparse" else {}
+        return {"sync": {"adaptive": False}} if sync.is_sparse else {}
     is_factored = sync.strategy == "factored" and not given & {"wire", "merge"}
     kind = kinds.factored if is_factored else kinds.gossip
     recipe = kind(kinds.scaled(), draft.model.checkpoint is None)

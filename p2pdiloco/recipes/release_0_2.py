@@ -40,7 +40,7 @@ def could_read(draft: RunSpec) -> bool:
 
 def _is_for_fixed_rounds(draft: RunSpec) -> bool:
     sync = draft.sync
-    if sync.adaptive or sync.wire == "sparse":
+    if sync.adaptive or sync.is_sparse:
         return False
     has_tuning = draft.outer.model_fields_set or sync.model_fields_set & ROUND_KEYS
     return bool(has_tuning or sync.strategy != "quorum" or draft.rl)

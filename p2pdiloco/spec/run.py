@@ -254,7 +254,7 @@ class RunSpec(Section):
     @property
     def plans_rounds(self) -> bool:
         """Whether the rounds of a quorum follow the links. In rl they do since the rules of 0.4."""
-        is_new_rl = self.traits.rolls_out and self.sync.rules != "0.3"
+        is_new_rl = self.traits.rolls_out and self.sync.has_newer_rules
         return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
 
     @property
@@ -280,10 +280,8 @@ class RunSpec(Section):
     @property
     def needs_protocol_8(self) -> bool:
         """Whether the draft uses something that release 0.3.0 does not have."""
-        start = self.adapter and self.adapter.start
-        return (
-            bool(self.sync.wait_for or self.outer.trend_decay or start) or self.sync.rules != "0.3"
-        )
+        sync, start = self.sync, self.adapter and self.adapter.start
+        return bool(sync.has_newer_rules or sync.wait_for or self.outer.trend_decay or start)
 
     @property
     def can_autoscale(self) -> bool:
@@ -299,7 +297,7 @@ class RunSpec(Section):
     @property
     def has_forecast(self) -> bool:
         """Whether the run is of the kind to which the forecast of a speed-up was fitted."""
-        is_thin = self.sync.wire == "sparse" and self.sync.rules != "0.3"
+        is_thin = self.sync.is_sparse and self.sync.has_newer_rules
         return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
 
     @property

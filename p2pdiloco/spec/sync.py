@@ -94,6 +94,16 @@ class SyncSpec(Section):
         """Whether each node holds a state of its own, and there is no synchronizer."""
         return self.strategy in ("gossip", "factored")
 
+    @property
+    def is_sparse(self) -> bool:
+        """Whether contributions have a density, and their senders keep an error buffer."""
+        return self.wire == "sparse"
+
+    @property
+    def has_newer_rules(self) -> bool:
+        """Whether the rounds follow later rules than those of 0.3, as only protocol 8 can."""
+        return self.rules != "0.3"
+
     @model_validator(mode="after")
     def _strategy_fits(self, info: ValidationInfo) -> Self:
         is_cut = self.num_fragments != 1 and self.is_final(info, "num_fragments")
