@@ -135,6 +135,9 @@ def _allowed(key: Mapping[str, Any]) -> str:
     key = key.get("anyOf", [key])[0]
     if choices := key.get("enum", [key["const"]] if "const" in key else []):
         return ", ".join(f"`{choice}`" for choice in choices)
+    if built_in := key.get("examples"):
+        names = ", ".join(f"`{name}`" for name in built_in)
+        return f"{names}, or an [extension](../how-to/extending.md)"
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
     bounds = [f"{sign} {key[name]:.10g}" for name, sign in signs.items() if name in key]
     return " ".join([key["type"], ", ".join(bounds)])

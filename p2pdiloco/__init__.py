@@ -19,7 +19,7 @@ optim/       Tensor maths of the outer loop; each formula with its paper.
 pacing/      When a sync is due, and how long a busy machine may defer it.
 protocol/    Pure state machines: events in, actions out, time as an argument.
 recipes/     The settings that new runs get.
-registry     The merge rules, codecs, environments and tasks that a spec can name.
+registry     The merge rules, codecs, optimizers, environments and tasks that a spec can name.
 rollout/     Batched generation whose tokens anyone can verify.
 simulation/  Runs the production protocol code in virtual time.
 spec/        The run spec: what a run trains and how.

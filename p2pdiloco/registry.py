@@ -1,12 +1,14 @@
-"""The merge rules, codecs, environments and tasks that a spec can name.
+"""The merge rules, codecs, optimizers, environments and tasks that a spec can name.
 
-An entry is "module:name" within this package. It is imported on first use, so that a spec can be
-validated without torch. See docs/how-to/extending.md.
+An entry is "module:name" within this package, or an entry point of an installed one. It is imported
+on first use, so that a spec can be validated without torch. See docs/how-to/extending.md.
 """
 
 import json
 import re
 from collections import UserDict
+from functools import cache
+from importlib import metadata
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -16,13 +18,45 @@ with their classes."""
 
 
 class Registry(UserDict[str, Any]):
-    """Imports an entry when it is looked up. Listing the names imports nothing."""
+    """Imports an entry when it is looked up. It lists the built-in ones, and also finds
+    "PACKAGE:NAME" among that package's entry points of `group`."""
+
+    def __init__(self, group: str | None = None) -> None:
+        super().__init__()
+        self.group = group
 
     def __getitem__(self, name: str) -> Any:
+        if name in self:
+            return load(entry) if isinstance(entry := self.data[name], str) else entry
+        try:
+            point = self._entry_point(name)
+        except ValueError as error:
+            raise KeyError(str(error)) from None
+        return point.load()
+
+    def checked(self, name: str) -> str:
+        """Returns `name` if it can be looked up, else raises ValueError. It imports nothing."""
         if name not in self:
-            raise KeyError(f"expected one of {', '.join(self)}, got {name!r}")
-        entry = self.data[name]
-        return load(entry) if isinstance(entry, str) else entry
+            self._entry_point(name)
+        return name
+
+    def _entry_point(self, name: str) -> metadata.EntryPoint:
+        if self.group and re.fullmatch(_EXTENSION, name):
+            return _installed(self.group, *name.split(":"))
+        others = ", or an installed extension as PACKAGE:NAME" if self.group else ""
+        raise ValueError(f"expected one of {', '.join(self)}{others}, got {json.dumps(name[:60])}")
+
+
+class OptimizerEntry(NamedTuple):
+    """An inner optimizer."""
+
+    factory: str
+    """The "module:name" of a function from parameters and `InnerSpec` to a torch optimizer."""
+    state_keys: tuple[str, ...]
+    """Its state for each parameter, which starts as zeros: "step" is a scalar, and the others have
+    the parameter's shape."""
+    bytes_per_parameter: int
+    """The most memory that this state takes."""
 
 
 class TaskEntry(NamedTuple):
@@ -30,17 +64,24 @@ class TaskEntry(NamedTuple):
     data_format: DataFormat | None
 
 
-MERGE_RULES = Registry()
+MERGE_RULES = Registry("p2pdiloco.merge_rules")
 MERGE_RULES["rda"] = "optim.rda:rda"
 MERGE_RULES["mean"] = "optim.mean:mean"
 MERGE_RULES["senders"] = "optim.senders:senders"
 
-CODECS = Registry()
+CODECS = Registry("p2pdiloco.codecs")
 CODECS["float32"] = "compress.float32:FLOAT32"
 CODECS["bf16"] = "compress.bf16:BF16"
 CODECS["int8"] = "compress.block_int:INT8"
 CODECS["int4"] = "compress.block_int:INT4"
 CODECS["sparse"] = "compress.sparse:SPARSE"
+
+OPTIMIZERS = Registry("p2pdiloco.optimizers")
+OPTIMIZERS["adamw"] = OptimizerEntry(
+    "p2pdiloco.learn.inner_optimizer:make_adamw", ("step", "exp_avg", "exp_avg_sq"), 8
+)
+# Its bytes are AdamW's, which trains all but the hidden matrices.
+OPTIMIZERS["muon"] = OptimizerEntry("p2pdiloco.learn.muon:make_muon", ("momentum_buffer",), 8)
 
 ENVIRONMENTS = Registry()
 ENVIRONMENTS["guess"] = "tasks.rl.environments.guess:create"
@@ -59,14 +100,12 @@ DATA_TASKS = [name for name, entry in TASKS.items() if entry.data_format]
 """The values of the spec's key `task`. The table rl and `model.module` select the others."""
 
 if TYPE_CHECKING:
-    MergeRuleName = str
-    CodecName = str
     TaskName = str
     DataTaskName = str
 else:  # pydantic refuses any other name, and lists these.
-    MergeRuleName, CodecName = Literal[*MERGE_RULES], Literal[*CODECS]
     TaskName, DataTaskName = Literal[*TASKS], Literal[*DATA_TASKS]
 
+_EXTENSION = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}:[A-Za-z0-9._-]{1,64}"
 _KEY_SYNTAX = {"[": "(", "]": ")?", "NUMBER": "[1-9][0-9]{0,7}", "NAME": "[a-z0-9_]{1,64}"}
 
 
@@ -82,4 +121,23 @@ def environment_key(text: str) -> str:
     raise ValueError(
         f"expected one of {', '.join(ENVIRONMENTS)} (NUMBER: 1 to 99999999; NAME: up to 64 of "
         f"a-z, 0-9 and _), got {json.dumps(text[:60])}"
+    )
+
+
+@cache
+def _installed(group: str, package: str, name: str) -> metadata.EntryPoint:
+    """Finds an entry point in a package's metadata; else ValueError. A peer may have chosen the
+    names, so the message offers no command that would install a stranger's package."""
+    try:
+        found = metadata.distribution(package)
+    except metadata.PackageNotFoundError:
+        raise ValueError(
+            f"needs the package {package}, which is not installed beside p2pdiloco; get it from "
+            "a source that you trust, since its code will run here"
+        ) from None
+    for point in found.entry_points.select(group=group, name=name):
+        return point
+    raise ValueError(
+        f"{package} {found.version} has no entry point {name} in the group {group}; check the "
+        "name, and that this is the version that the run's owner has"
     )

@@ -13,7 +13,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar, get_args
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -21,7 +21,7 @@ import torch
 
 from benchmarks.harness.reporting import RESULTS, read_json, write_json
 from p2pdiloco.compress.codec import decode, encode
-from p2pdiloco.compress.quantize import WireFormat
+from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.text import TextStream, open_text
@@ -41,7 +41,7 @@ def main() -> None:
     torch.set_num_threads(1)
     preset = sys.argv[1] if len(sys.argv) > 1 else "tiny"
     gradient = outer_gradient(ModelSpec.model_validate({"preset": preset}))
-    rows = {wire: measure(gradient, wire) for wire in get_args(WireFormat)}
+    rows = {wire: measure(gradient, wire) for wire in QUANTIZERS}
     rows["sparse merge"] = measure(
         filled_in(gradient, 4), "sparse", merge_density(DENSITY_DEFAULT, 4)
     )

@@ -8,11 +8,11 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.errors import PayloadError
-from p2pdiloco.registry import CODECS, CodecName
+from p2pdiloco.registry import CODECS
 
 assert sys.byteorder == "little", "the wire is little-endian, and so is memory on x86 and Arm"
 
-WireFormat: TypeAlias = CodecName
+WireFormat: TypeAlias = str
 Vector: TypeAlias = npt.NDArray[np.float32]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 

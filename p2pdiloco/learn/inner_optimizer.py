@@ -1,19 +1,17 @@
-"""The inner optimizer: AdamW, optionally with Muon for hidden matrices."""
+"""The inner optimizer: AdamW, optionally with Muon for hidden matrices, or an extension's."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from pkgutil import resolve_name
 
 import torch
 from torch import Tensor
 
-from p2pdiloco.learn import muon
 from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import mixture_names, stack_names
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
 from p2pdiloco.models.presets import embedding_names, trained_parameters
+from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import InnerSpec
-
-_ADAM_KEYS = ("step", "exp_avg", "exp_avg_sq")
-"""AdamW's state. All but the step have their parameter's shape, as Muon's momentum has."""
 
 
 class InnerOptimizer:
@@ -22,24 +20,23 @@ class InnerOptimizer:
     def __init__(self, model: torch.nn.Module, spec: InnerSpec, device: torch.device) -> None:
         self.spec = spec
         """The settings, whose peak rates may be replaced between steps."""
-        is_fused = traits_of(device).fuses_adamw
-        self._counter_device = device if is_fused else "cpu"
-        """Where AdamW counts its steps."""
+        self._device = device
         self._parameters = trained_parameters(model)
-        self._hidden = hidden_matrix_names(model) if spec.optimizer == "muon" else frozenset()
-        hidden = [each for name, each in self._parameters.items() if name in self._hidden]
-        rest = [each for name, each in self._parameters.items() if name not in self._hidden]
-        self._adam = _make_adam(rest, spec, is_fused) if rest else None
-        self._muon = _make_muon(hidden, spec) if hidden else None
+        own = hidden_matrix_names(model) if spec.optimizer == "muon" else self._parameters
+        self._kinds = {n: spec.optimizer if n in own else "adamw" for n in self._parameters}
+        """The name of each parameter's optimizer."""
+        self._optimizers: dict[str, torch.optim.Optimizer] = {}
+        for kind in sorted(set(self._kinds.values())):
+            group = [each for n, each in self._parameters.items() if self._kinds[n] == kind]
+            self._optimizers[kind] = resolve_name(OPTIMIZERS[kind].factory)(group, spec)
 
     def step(self, learning_rate: float) -> None:
-        """Applies the gradients. The rate is AdamW's; Muon's is at the same share of its peak."""
+        """Applies the gradients at this rate. Muon's is at the same share of its own peak."""
         muon_rate = self.spec.muon_learning_rate * learning_rate / self.spec.learning_rate
-        for optimizer, rate in ((self._adam, learning_rate), (self._muon, muon_rate)):
-            if optimizer is not None:
-                for group in optimizer.param_groups:
-                    group["lr"] = rate
-                optimizer.step()
+        for kind, optimizer in self._optimizers.items():
+            for group in optimizer.param_groups:
+                group["lr"] = muon_rate if kind == "muon" else learning_rate
+            optimizer.step()
 
     def reserve(self) -> None:
         """Makes the moments that the next `step` needs. Unlike that step, this can be repeated if
@@ -48,7 +45,7 @@ class InnerOptimizer:
             states = self._optimizer_of(name).state
             if parameter.grad is not None and not states.get(parameter):
                 states[parameter] = {
-                    key: torch.zeros((), device=self._counter_device)
+                    key: torch.zeros((), device=self._counter_device(name))
                     if key == "step"
                     else torch.zeros_like(parameter)
                     for key in self._keys_of(name)
@@ -81,25 +78,28 @@ class InnerOptimizer:
 
     def _take_state(self, name: str, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         keys = self._keys_of(name)
-        if f"{keys[0]}/{name}" not in tensors:
+        if not keys or f"{keys[0]}/{name}" not in tensors:
             return {}  # never had a gradient
         state = {key: tensors.pop(f"{key}/{name}") for key in keys}
         parameter = self._parameters[name]
         shape = parameter.shape
         if any(value.shape != shape for key, value in state.items() if key != "step"):
             raise ValueError(f"the moments of {name} are not of shape {tuple(shape)}")
+        counter_device = self._counter_device(name)
         return {
-            key: value.to(self._counter_device) if key == "step" else _placed_like(value, parameter)
+            key: value.to(counter_device) if key == "step" else _placed_like(value, parameter)
             for key, value in state.items()
         }
 
     def _keys_of(self, name: str) -> tuple[str, ...]:
-        return (muon.STATE_KEY,) if name in self._hidden else _ADAM_KEYS
+        return tuple(OPTIMIZERS[self._kinds[name]].state_keys)
 
     def _optimizer_of(self, name: str) -> torch.optim.Optimizer:
-        optimizer = self._muon if name in self._hidden else self._adam
-        assert optimizer is not None
-        return optimizer
+        return self._optimizers[self._kinds[name]]
+
+    def _counter_device(self, name: str) -> torch.device | str:
+        """Returns where torch's optimizers count their steps."""
+        return self._device if self._optimizer_of(name).defaults.get("fused") else "cpu"
 
 
 def hidden_matrix_names(model: torch.nn.Module) -> frozenset[str]:
@@ -122,12 +122,7 @@ def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
     return placed
 
 
-def _make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
-    make = muon.ShardedMuon if is_sharded(matrices[0]) else muon.Muon
-    return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
-
-
-def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> torch.optim.AdamW:
+def make_adamw(parameters: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
     """Builds AdamW, with weight decay on matrices only, not on norms and biases."""
     matrices = [parameter for parameter in parameters if parameter.ndim >= 2]
     vectors = [parameter for parameter in parameters if parameter.ndim < 2]
@@ -139,5 +134,6 @@ def _make_adam(parameters: Sequence[Tensor], spec: InnerSpec, fused: bool) -> to
         [group for group in groups if group["params"]],
         lr=spec.learning_rate,
         betas=spec.betas,
-        fused=fused or None,  # False would also rule out the foreach kernels
+        # False would also rule out the foreach kernels.
+        fused=traits_of(parameters[0].device).fuses_adamw or None,
     )

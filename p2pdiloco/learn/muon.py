@@ -15,7 +15,8 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.models.accelerators import has_native_bf16, is_out_of_memory
-from p2pdiloco.models.fragment_tensors import local_shard, shard_like, whole
+from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
+from p2pdiloco.spec import InnerSpec
 
 MOMENTUM = 0.8
 """The momentum of runs whose spec names none."""
@@ -32,6 +33,11 @@ _BATCH_VALUES_MAX = 1 << 17
 """On a CPU, matrices are stacked up to this size, at which the iteration still fits the cache."""
 _GPU_BATCH_VALUES_MAX = 1 << 24
 """The temporaries of such a batch take up to 0.3 GB."""
+
+
+def make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
+    make = ShardedMuon if is_sharded(matrices[0]) else Muon
+    return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
 
 
 class Muon(torch.optim.Optimizer):

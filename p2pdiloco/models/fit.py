@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
 from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
+from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed
 
@@ -174,8 +175,13 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
 def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
     """The part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
     assert spec.genesis, "a draft has no size yet"
-    trained = spec.genesis.num_parameters * TRAINED_BYTES_PER_PARAMETER
+    trained = spec.genesis.num_parameters * trained_bytes_per_parameter(spec)
     return trained + frozen_bytes(spec, precision, traits)
+
+
+def trained_bytes_per_parameter(spec: RunSpec) -> int:
+    """A weight and its gradient in float32, and the state of the run's optimizer."""
+    return 8 + int(OPTIMIZERS[spec.inner.optimizer].bytes_per_parameter)
 
 
 def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:

@@ -13,12 +13,12 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
-from p2pdiloco.registry import MERGE_RULES, MergeRuleName
+from p2pdiloco.registry import MERGE_RULES
 
 Vector: TypeAlias = npt.NDArray[np.float32]
 """A flat float32 vector."""
 
-MergeRule: TypeAlias = MergeRuleName
+MergeRule: TypeAlias = str
 
 _PIECE = 1 << 16
 """Elements taken at once; 512 KiB of float64 stay in the cache."""

@@ -6,6 +6,7 @@ from p2pdiloco.recipes import legacy, release_0_2
 from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
 from p2pdiloco.recipes.kinds import recipe_for
 from p2pdiloco.recipes.resolve import given_in, settings_of, with_defaults
+from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.strategies.gossip.settings import follows_links
 
@@ -120,6 +121,8 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
     optimizer = given.get("inner.optimizer") or best_optimizer(width, step_tokens)
     if optimizer == recipe_for(draft)["inner.optimizer"] or "inner.learning_rate" in given:
         return None
+    if optimizer not in OPTIMIZERS:
+        return f'the defaults are not tuned for "{optimizer}"; set inner.learning_rate'
     tuned = optimizer_settings(optimizer, width)
     keys = ", ".join(f"{key} = {json.dumps(tuned[key])}" for key in tuned if key not in given)
     if "inner.optimizer" in given:

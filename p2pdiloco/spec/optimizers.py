@@ -4,13 +4,13 @@ from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from p2pdiloco.spec.section import Section, Share, added
+from p2pdiloco.spec.section import OptimizerName, Section, Share, added
 
 
 class InnerSpec(Section):
     """The inner optimizer, as every learner runs it between merges."""
 
-    optimizer: Literal["adamw", "muon"] = added("adamw")
+    optimizer: OptimizerName = added("adamw")
     """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
     step is slow for wide models with small batches."""
     muon_learning_rate: float = added(0.01, gt=0, le=1)

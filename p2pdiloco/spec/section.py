@@ -5,10 +5,15 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationInfo
 
+from p2pdiloco.registry import CODECS, MERGE_RULES, OPTIMIZERS
+
 AWAITS_RECIPE = "awaits recipe"
 """The validation context of a draft whose missing keys a recipe will fill in."""
 
 Share = Annotated[float, Field(ge=0, lt=1)]
+CodecName = Annotated[str, AfterValidator(CODECS.checked), Field(examples=[*CODECS])]
+MergeRuleName = Annotated[str, AfterValidator(MERGE_RULES.checked), Field(examples=[*MERGE_RULES])]
+OptimizerName = Annotated[str, AfterValidator(OPTIMIZERS.checked), Field(examples=[*OPTIMIZERS])]
 
 
 def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:

@@ -136,7 +136,7 @@ def _why_refused(error: ValidationError, values: JsonValue) -> str:
     problems = describe_errors(error, "the run's spec")
     match values:
         case {"genesis": {"manifest": {"versions": {"p2pdiloco": str(version)}}}}:
-            return f"{problems}\nthe run was made with p2pdiloco {version:.40}; update to that"
+            return f"{problems}\nthe run was made with p2pdiloco {version:.40}; use that or later"
     return problems
 
 

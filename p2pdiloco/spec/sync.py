@@ -4,10 +4,9 @@ from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from p2pdiloco import registry
 from p2pdiloco.pacing.schedule import Rules
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
-from p2pdiloco.spec.section import Section, added
+from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
 
 WAIT_FOR_MAX = 64
 """A node counts the ready ones by their own heartbeats, which are rare in a larger swarm."""
@@ -42,10 +41,10 @@ class SyncSpec(Section):
     `p2pdiloco start` starts without the missing ones, and those who join later never wait."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
-    merge: registry.MergeRuleName = "rda"
+    merge: MergeRuleName = "rda"
     """`rda`: average radius and direction apart; `mean`: plain average (embeddings always);
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
-    wire: registry.CodecName = "int8"
+    wire: CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
     density: float = added(1 / 32, ge=1 / 256, le=1 / 4)
     """For the codec `sparse`: the share of the values that a contribution carries, from 0.004 to
@@ -75,7 +74,7 @@ class SyncSpec(Section):
     mix2_tensors: Literal["all", "ends"] = "all"
     """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
     `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
-    mix_wire: registry.CodecName = "int8"
+    mix_wire: CodecName = "int8"
     """For gossip and factored: the codec of parameters, or of their change since the last mix."""
     pacing: Literal[
         "fixed", "tokens", "load", "pressure-gate", "workload-aware", "calibrated", "random"

@@ -1,43 +1,17 @@
-"""Uses the examples that `test_extending.py` has installed in the current directory."""
+"""Uses the examples that `test_extending.py` has added to a fork in the current directory."""
 
 import json
 from pathlib import Path
 
-import numpy as np
 import torch
 
-from p2pdiloco import RunSpec, build_model, plan_fragments, read_spec_file
+from p2pdiloco import RunSpec, build_model, read_spec_file
 from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
-from p2pdiloco.optim.fragment_state import genesis
-from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
-
-DELTA = np.random.default_rng(0).normal(0, 0.001, 200_003).astype(np.float32)
-"""It spans two pieces of a payload, and ends inside a block and inside a byte."""
-
-
-def merged(spec_file: str, deltas: list[np.ndarray]) -> np.ndarray:
-    """Returns the outer gradient that a replica applies, which is its first momentum."""
-    replica = replica_of(read_spec_file(Path(spec_file)), plan_fragments({"w": DELTA.shape}, 1, ()))
-    replica.put(genesis(0, np.zeros_like(DELTA)))
-    sent = [replica.encode_outer_gradient(0, 0, -delta) for delta in deltas]
-    payload = replica.merge(0, [(replica.check_contribution(0, each), 1.0) for each in sent])
-    assert len(payload) <= replica.payload_bytes_max(0)
-    return replica.apply(0, 1, payload).momentum
-
-
-def use_merge_rule() -> None:
-    result = merged("median.toml", [DELTA, 2 * DELTA, -50 * DELTA])
-    np.testing.assert_allclose(result, DELTA, atol=1e-4)
-
-
-def use_codec() -> None:
-    result = merged("sign.toml", [DELTA, 3 * DELTA])
-    np.testing.assert_allclose(result, 2 * np.abs(DELTA).mean() * np.sign(DELTA), rtol=0.3)
 
 
 def use_environment() -> None:
@@ -70,7 +44,5 @@ def use_task() -> None:
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    use_merge_rule()
-    use_codec()
     use_environment()
     use_task()

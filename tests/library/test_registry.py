@@ -14,6 +14,7 @@ from p2pdiloco.tasks.base import Task
         ("sync.merge", list(registry.MERGE_RULES)),
         ("sync.wire", list(registry.CODECS)),
         ("sync.mix_wire", list(registry.CODECS)),
+        ("inner.optimizer", list(registry.OPTIMIZERS)),
         ("rl.environment", list(registry.ENVIRONMENTS)),
         ("task", registry.DATA_TASKS),
     ],
@@ -25,7 +26,7 @@ def test_a_spec_with_an_unknown_name_is_told_the_known_ones(key: str, known: lis
 
 
 def test_so_is_a_program() -> None:
-    with pytest.raises(KeyError, match=r"int8, .*got 'other'"):
+    with pytest.raises(KeyError, match=r"int8, .*got .other."):
         registry.CODECS["other"]
 
 
