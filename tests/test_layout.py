@@ -1,4 +1,4 @@
-"""Each package's docstring lists its parts."""
+"""Each package's docstring says which of its parts to read first."""
 
 import ast
 import re
@@ -15,8 +15,10 @@ PACKAGES = sorted(
 
 
 @pytest.mark.parametrize("package", PACKAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_package_lists_exactly_its_parts(package: Path) -> None:
+def test_a_package_names_parts_that_exist(package: Path) -> None:
     docstring = ast.get_docstring(ast.parse((package / "__init__.py").read_text())) or ""
     modules = {path.stem for path in package.glob("*.py")} - {"__init__"}
     packages = {f"{path.parent.name}/" for path in package.glob("*/__init__.py")}
-    assert set(re.findall(r"^(\w+/?)  ", docstring, re.MULTILINE)) == modules | packages
+    named = set(re.findall(r"^(\w+/?)  ", docstring, re.MULTILINE))
+    assert named and named <= modules | packages
+    assert all(ast.get_docstring(ast.parse(each.read_text())) for each in package.glob("*.py"))

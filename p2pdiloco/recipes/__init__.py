@@ -2,13 +2,10 @@
 
 The defaults of the spec itself never change, since signed runs rely on them.
 
-advice       Warns of settings that do not belong together, or are an earlier release's.
-drafts       The drafts that commands start from, with the keys that no recipe can know.
-inner        The inner optimizer and learning rates that suit a model's width.
-kinds        The recipes of `defaults = "0.4"` and "0.3": one function for each kind of run.
-legacy       Resolves drafts without the key `defaults`, as 0.3.0 did.
-release_0_2  Resolves drafts with `defaults = "0.2"`, as 0.2.0 did.
-resolve      Fills in the keys that a draft leaves out, from the recipe of its kind.
+Read first:
+kinds    The recipes of `defaults = "0.4"` and "0.3": one function for each kind of run.
+resolve  Fills in the keys that a draft leaves out, from the recipe of its kind.
+legacy   Resolves drafts without the key `defaults`, as 0.3.0 did.
 """
 
 from p2pdiloco.recipes.advice import (

@@ -1,19 +1,10 @@
 """The run spec: what a run trains and how. Its tables are imported from here.
 
-data        The table [data] of the run spec.
-files       The paths of a run's files in the directory of a node or the first peer.
-genesis     The table that `bootstrap` writes: first weights, files and footprint.
-limits      The tables [limits], [security] and [end] of the run spec.
-model       The tables [model] and [adapter] of the run spec.
-optimizers  The tables [inner] and [outer] of the run spec.
-rl          The table [rl] of the run spec.
-run         The whole run spec, and the rules that span its tables.
-section     The base class and field types of the run spec's tables.
-signed      The signed spec: the bytes that travel, and their verification.
-sync        The table [sync] of the run spec.
-toml        Reads a run spec from TOML, and explains its errors.
-toml_lines  Finds the line and the likely cause of a mistake in a TOML file.
-traits      The facts about a kind of task that code outside `tasks/` needs.
+Read first:
+section  The base class and field types of the run spec's tables.
+run      The whole run spec, and the rules that span its tables.
+toml     Reads a run spec from TOML, and explains its errors.
+signed   The signed spec: the bytes that travel, and their verification.
 """
 
 from p2pdiloco.spec.data import (
