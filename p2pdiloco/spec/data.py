@@ -33,7 +33,7 @@ _ClassName = Annotated[
 
 
 class DataSpec(Section):
-    """The data. Every node draws its own deterministic stream from it."""
+    """The data. From protocol 6 on, shared data is dealt out among the members."""
 
     source: Literal["kjv", "files", "datasets", "own"] = "kjv"
     """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:

@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import errno
 import os
 import re
 import sys
@@ -57,7 +58,8 @@ def _write(record: Path, digest: str) -> None:
     try:
         record.write_text(f"{digest}\n", "ascii")
     except OSError as error:
-        raise UserError(f"{record} cannot be written: {error.strerror}; make room") from error
+        advice = "; make room" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+        raise UserError(f"{record} cannot be written: {error.strerror}{advice}") from error
 
 
 def _has_terminal() -> bool:

@@ -40,6 +40,11 @@ def test_an_agreement_is_remembered_for_its_digest_only(tmp_path: Path) -> None:
         ask(tmp_path, OTHER)
 
 
+def test_only_a_full_disk_is_told_to_make_room(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"cannot be written: No such file or directory$"):
+        ask(tmp_path / "gone", DIGEST, DIGEST)
+
+
 def test_another_digest_is_no_agreement(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="is not the digest"):
         ask(tmp_path, DIGEST, OTHER)
