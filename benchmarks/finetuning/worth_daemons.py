@@ -20,9 +20,9 @@ from benchmarks.links.options import working_directory
 from benchmarks.links.peers import sent_bytes
 from benchmarks.links.probe import Probe
 from benchmarks.links.swarm import RECORDED, Swarm
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.export.checkpoint import current_model
 
 OVERTIME_S = 300.0

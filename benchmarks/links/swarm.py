@@ -18,10 +18,10 @@ from benchmarks.links import figures
 from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE

@@ -14,10 +14,10 @@ from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli import directories
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
+from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
 from p2pdiloco_daemon.storage.store import Store
 

@@ -15,16 +15,16 @@ from torch import distributed as dist
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.module_file import ModuleLayout, describe, write_module_file
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
-from p2pdiloco_daemon.cli.bootstrap import find_run
-from p2pdiloco_daemon.cli.directories import remember_first_peer
-from p2pdiloco_daemon.cli.draft_text import draft_text
-from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OwnerFiles
+from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.directories import remember_first_peer
 
 
 def new_run(model: nn.Module, path: str | os.PathLike[str]) -> None:
@@ -74,8 +74,8 @@ class FirstPeer:
         parser = argparse.ArgumentParser(add_help=False)
         parser.add_argument("--dir", type=Path)
         chosen: Path | None = parser.parse_known_args(options)[0].dir
-        find_run(found := argparse.Namespace(file=path, dir=chosen))
-        self._directory: Path = found.dir
+        draft, owner = read_spec_file(path), read_owner(path)
+        self._directory = chosen or first_peer_directory(draft.name, owner.public_key)
         self._key = owner_key_path(path)
         self._since = time.time()
         self._arguments = ["bootstrap", str(path), "--outlast", *options]

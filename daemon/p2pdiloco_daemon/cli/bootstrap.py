@@ -19,15 +19,9 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
-from p2pdiloco_daemon.cli.directories import (
-    directory_path,
-    node_directory,
-    remember_first_peer,
-)
 from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
-from p2pdiloco_daemon.cli.new import owner_key_path
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.peer_place import first_peer_directory, free_port
+from p2pdiloco_daemon.cli.peer_place import free_port
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
     announced_addresses,
@@ -35,11 +29,17 @@ from p2pdiloco_daemon.cli.ports import (
     require_free,
 )
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import (
     AnyReport,
     prepare_run,
     read_signed_spec,
     served_files,
+)
+from p2pdiloco_daemon.storage.directories import (
+    directory_path,
+    node_directory,
+    remember_first_peer,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import (
@@ -149,7 +149,7 @@ def run(arguments: argparse.Namespace) -> int:
 def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
     """Returns the file's draft and its owner, and sets `arguments.dir`. Nothing is written."""
     draft = read_spec_file(arguments.file)
-    owner = _read_owner(owner_key_path(arguments.file))
+    owner = read_owner(arguments.file)
     arguments.dir = arguments.dir or first_peer_directory(draft.name, owner.public_key)
     return draft, owner
 
@@ -266,12 +266,3 @@ def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> 
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)
     asyncio.run(run_first_peer(options, companion))
-
-
-def _read_owner(path: Path) -> Identity:
-    if not path.exists():
-        raise UserError(
-            f"{path}: the owner's key is missing; restore it, or describe a new run with "
-            "`p2pdiloco new` (a run can be started only with the key that owns it)"
-        )
-    return Identity.load_or_create(path)

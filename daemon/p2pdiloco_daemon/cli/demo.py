@@ -23,11 +23,10 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco_daemon.cli.directories import data_directory
 from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, pretrained_draft, vision_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number, require_free
+from p2pdiloco_daemon.cli.ports import port_number, require_free
 from p2pdiloco_daemon.demo import orders, reading
 from p2pdiloco_daemon.demo.digits import write_digits
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
@@ -38,6 +37,7 @@ from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
 from p2pdiloco_daemon.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
 from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 

@@ -11,11 +11,6 @@ from typing import get_args
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
-from p2pdiloco_daemon.cli.directories import (
-    data_directory,
-    directory_path,
-    node_directory,
-)
 from p2pdiloco_daemon.cli.local_runs import (
     Need,
     NoRunError,
@@ -35,6 +30,11 @@ from p2pdiloco_daemon.doctor.target import Target, read_target
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.storage.directories import (
+    data_directory,
+    directory_path,
+    node_directory,
+)
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible

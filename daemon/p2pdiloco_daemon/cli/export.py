@@ -10,7 +10,6 @@ from pathlib import Path
 
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
 from p2pdiloco_daemon.cli.local_runs import (
     LocalPeer,
@@ -25,6 +24,7 @@ from p2pdiloco_daemon.cli.local_runs import (
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
+from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.save_request import SaveRequest

@@ -6,14 +6,14 @@ These are its options; `node_process` carries it out.
 import argparse
 from functools import partial
 
-from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.local_runs import add_run_choice
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, add_announce_option, host_and_port, port_number
+from p2pdiloco_daemon.cli.ports import add_announce_option, host_and_port, port_number
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
 

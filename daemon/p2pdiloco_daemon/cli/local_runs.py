@@ -19,7 +19,7 @@ import msgpack
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.directories import known_directories, last_node
+from p2pdiloco_daemon.storage.directories import known_directories, last_node
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 
 ID_DIGITS = 8

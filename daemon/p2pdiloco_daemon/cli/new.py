@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import get_args
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, new_model
 from p2pdiloco.registry import DATA_TASKS, TASKS
 from p2pdiloco.spec import (
@@ -21,7 +22,6 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
     eval_paths_of,
@@ -33,6 +33,7 @@ from p2pdiloco_daemon.cli.drafts import (
 from p2pdiloco_daemon.cli.earlier import find_start
 from p2pdiloco_daemon.cli.fitting import fitted
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.first_peer.run_file import owner_key_path
 
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "
@@ -277,11 +278,6 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
     name, base = _name_from(arguments.file), arguments.file.parent
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
     return rl_draft(name, arguments.model, adapter, arguments.code, arguments.prompts, base)
-
-
-def owner_key_path(spec_path: Path) -> Path:
-    """Returns the path of the owner's key: run.key for run.toml."""
-    return spec_path.with_suffix(".key")
 
 
 def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:

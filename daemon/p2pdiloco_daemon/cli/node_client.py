@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.local_runs import (
     LocalRun,
     Need,
@@ -26,9 +25,10 @@ from p2pdiloco_daemon.cli.local_runs import (
     choose_run,
     run_of,
 )
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, port_number
+from p2pdiloco_daemon.cli.ports import port_number
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 

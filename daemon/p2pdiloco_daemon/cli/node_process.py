@@ -30,10 +30,9 @@ from p2pdiloco.protocol.names import checked_name
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.directories import node_directory, remember_last_node
 from p2pdiloco_daemon.cli.limit_flags import given_limits
 from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.cli.ports import STATUS_PORT, announced_addresses, require_free
+from p2pdiloco_daemon.cli.ports import announced_addresses, require_free
 from p2pdiloco_daemon.limits.backends import TORCH, require_backend
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended
@@ -44,6 +43,7 @@ from p2pdiloco_daemon.node.admission import open_gate
 from p2pdiloco_daemon.node.handover import InheritedFds, hand_over, take_over
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, node_directory, remember_last_node
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered

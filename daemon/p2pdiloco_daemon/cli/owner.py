@@ -13,12 +13,12 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.directories import directory_path
 from p2pdiloco_daemon.cli.local_runs import Need, Purpose, add_run_choice, take_directory
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 

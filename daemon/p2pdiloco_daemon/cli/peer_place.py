@@ -1,4 +1,4 @@
-"""Chooses a first peer's directory and port, so that two runs never get the same."""
+"""Chooses a first peer's port, so that two runs never get the same."""
 
 import sys
 from contextlib import suppress
@@ -6,24 +6,12 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli.directories import bootstrap_directory
 from p2pdiloco_daemon.cli.ports import PORT_MAX, require_free
 from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
 
 PORTS_TRIED = 20
 """So many first peers run on one machine at once, all below the ports of the status pages."""
-
-
-def first_peer_directory(name: str, owner: str) -> Path:
-    """Returns the default directory of the run of that name and public key. Many runs are called
-    "run", so only the first of them gets the plain name."""
-    plain, own = bootstrap_directory(name), bootstrap_directory(f"{name}-{owner[:ID_CHARS]}")
-    if own.exists():
-        return own
-    started = read_signed_spec(plain) if plain.is_dir() else None
-    return own if started and started.owner != owner else plain
 
 
 def free_port(host: str, port: int, directory: Path) -> int:

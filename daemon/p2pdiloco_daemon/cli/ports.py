@@ -9,8 +9,6 @@ from collections.abc import Sequence
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 
-STATUS_PORT = 8700
-"""The default port of the status page, which is always on loopback."""
 PORT_MAX = 65535
 ANNOUNCED_MAX = 16
 """An invite and a DHT record have room for no more addresses."""

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
-from p2pdiloco_daemon.cli.directories import directory_path, relay_directory
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
     announced_addresses,
@@ -20,6 +19,7 @@ from p2pdiloco_daemon.relay.directory import (
     remember_settings,
     remembered_settings,
 )
+from p2pdiloco_daemon.storage.directories import directory_path, relay_directory
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 

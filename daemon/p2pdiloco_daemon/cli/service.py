@@ -10,7 +10,6 @@ from pathlib import Path
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.directories import data_directory, relay_directory
 from p2pdiloco_daemon.cli.local_runs import Need, add_run_choice, take_directory
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import why_ended
@@ -28,6 +27,7 @@ from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.service.service_file import install, installed_job, remove
 from p2pdiloco_daemon.service.systemd import Systemd
+from p2pdiloco_daemon.storage.directories import data_directory, relay_directory
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE

@@ -16,13 +16,13 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
-from p2pdiloco_daemon.cli.directories import directory_path, node_directory
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.new import add_draft_options
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
 from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.storage.directories import directory_path, node_directory
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 

@@ -19,8 +19,9 @@ from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, read_spec_file
 from p2pdiloco_daemon.cli.bootstrap import find_run
-from p2pdiloco_daemon.cli.new import add_draft_options, described_draft, owner_key_path, write_draft
+from p2pdiloco_daemon.cli.new import add_draft_options, described_draft, write_draft
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
+from p2pdiloco_daemon.first_peer.run_file import owner_key_path
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 
 STEM_CHARS_MAX = 40

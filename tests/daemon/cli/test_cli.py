@@ -15,7 +15,7 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.simulation.goodput_mixed import Mixed
-from p2pdiloco_daemon.cli import demo, directories, goodput_plot, simulate
+from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
@@ -31,6 +31,7 @@ from p2pdiloco_daemon.status.view import (
     Status,
     TokenLedger,
 )
+from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 COMMANDS = ("demo", "new", "bootstrap", "join", "status", "export", "sample", "simulate")

@@ -13,6 +13,7 @@ from pydantic import JsonValue
 
 from p2pdiloco import registry
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning, with_defaults
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import (
     DEFAULTS,
     DataSpec,
@@ -26,7 +27,6 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
-from p2pdiloco_daemon.cli.draft_text import draft_text
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.numbers import token_count
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_daemon.cli import service
-from p2pdiloco_daemon.cli.directories import data_directory, remember_first_peer, remember_last_node
 from p2pdiloco_daemon.cli.main import COMMANDS, build_parser, main
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
@@ -20,6 +19,11 @@ from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.log_files import leave_note
 from p2pdiloco_daemon.service.service_file import installed_job
 from p2pdiloco_daemon.service.systemd import Systemd
+from p2pdiloco_daemon.storage.directories import (
+    data_directory,
+    remember_first_peer,
+    remember_last_node,
+)
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.join_options import (
     KEPT,

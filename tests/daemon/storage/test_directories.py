@@ -11,7 +11,7 @@ from platformdirs.macos import MacOS
 from platformdirs.unix import Unix
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import directories
+from p2pdiloco_daemon.storage import directories
 
 PLATFORMS = {"linux": (Unix, ".local/share"), "darwin": (MacOS, "Library/Application Support")}
 

@@ -1,4 +1,4 @@
-"""The default directories, and the notes of which nodes and first peers were started."""
+"""The default directories and port, and the notes of which nodes and first peers were started."""
 
 import json
 import logging
@@ -11,6 +11,9 @@ from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FILE
+
+STATUS_PORT = 8700
+"""The default port of the status page, which is always on loopback."""
 
 _LAST_NODE_FILE = "last-node.json"
 _LAST_FIRST_PEER_FILE = "last-first-peer"

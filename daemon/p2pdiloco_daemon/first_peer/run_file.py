@@ -1,0 +1,33 @@
+"""Finds what belongs to a run's file: the owner's key, and the first peer's directory."""
+
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.directories import bootstrap_directory
+
+
+def owner_key_path(spec_path: Path) -> Path:
+    """Returns the path of the owner's key: run.key for run.toml."""
+    return spec_path.with_suffix(".key")
+
+
+def read_owner(spec_path: Path) -> Identity:
+    if not (path := owner_key_path(spec_path)).exists():
+        raise UserError(
+            f"{path}: the owner's key is missing; restore it, or describe a new run with "
+            "`p2pdiloco new` (a run can be started only with the key that owns it)"
+        )
+    return Identity.load_or_create(path)
+
+
+def first_peer_directory(name: str, owner: str) -> Path:
+    """Returns the default directory of the run of that name and public key. Many runs are called
+    "run", so only the first of them gets the plain name."""
+    plain, own = bootstrap_directory(name), bootstrap_directory(f"{name}-{owner[:ID_CHARS]}")
+    if own.exists():
+        return own
+    started = read_signed_spec(plain) if plain.is_dir() else None
+    return own if started and started.owner != owner else plain
