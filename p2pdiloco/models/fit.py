@@ -21,9 +21,6 @@ Precision = Literal["float32", "bf16", "fp16", "4bit"]
 """`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers in
 NF4, and its embedding and head in 16 bits. What is trained is always held in float32."""
 
-TRAINED_BYTES_PER_PARAMETER = 16
-"""Weights, gradients and Adam's two moments in float32."""
-
 NF4_BYTES_PER_PARAMETER = 0.57
 """Four bits, and a float32 scale for every 64."""
 

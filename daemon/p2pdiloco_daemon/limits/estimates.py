@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.models.devices import CPU, best_traits
 from p2pdiloco.models.fit import (
-    TRAINED_BYTES_PER_PARAMETER,
     USABLE_SHARE,
     Fit,
     Preferences,
@@ -21,6 +20,7 @@ from p2pdiloco.models.fit import (
     smallest_fit,
     state_bytes,
     stored_precision,
+    trained_bytes_per_parameter,
 )
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
@@ -261,7 +261,7 @@ def scorer_bytes(spec: RunSpec) -> int:
     """The memory of the first peer's scorer: a learner without gradients and optimizer."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
-    spared_per_parameter = TRAINED_BYTES_PER_PARAMETER - VECTOR_BYTES_PER_PARAMETER
+    spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER
     return SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
 
 

@@ -22,7 +22,7 @@ from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
-from p2pdiloco.models.fit import TRAINED_BYTES_PER_PARAMETER
+from p2pdiloco.models.fit import trained_bytes_per_parameter
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
@@ -61,7 +61,7 @@ def require_room(size: int, draft: RunSpec) -> Room:
     from the number of parameters alone, before any weights are downloaded."""
     weights = size * VECTOR_BYTES_PER_PARAMETER
     try:
-        needed = weights if draft.adapter else size * TRAINED_BYTES_PER_PARAMETER
+        needed = weights if draft.adapter else size * trained_bytes_per_parameter(draft)
         room = find_room(["float32"], lambda _: needed)
         if weights > (free := free_host_bytes()):
             raise NoRoom(f"needs {decimal(weights)} of memory ({decimal(free)} are free)")
