@@ -4,6 +4,7 @@ Commands, requests and its file all give them as texts under `NAMES`.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN
@@ -12,11 +13,13 @@ from p2pdiloco.limits.amounts import bytes_text, rate_text, read_bits_per_s, rea
 from p2pdiloco.limits.times import Hours, read_hours
 from p2pdiloco.limits.traffic import Allowance, read_allowance
 
-NAMES = ("upload", "memory", "threads", "hours", "traffic", "on_battery")
+NAMES = ("upload", "memory", "threads", "hours", "traffic", "writes", "on_battery")
 
 UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
 """The smallest size; less is taken for a wrong unit."""
+WRITE_BYTES_PER_DAY_MIN = 5_000_000_000
+"""Logs and counters are written whatever the limit, and take about a twentieth of this."""
 THREADS_MAX = 4096
 TEXT_CHARS_MAX = 200
 
@@ -44,16 +47,20 @@ class Limits:
     threads: int | None = None
     hours: Hours | None = None
     traffic: Allowance | None = None
+    write_bytes_per_day: int | None = None
+    """None is the default write budget."""
     runs_on_battery: bool = True
 
     def texts(self) -> dict[str, str | None]:
         """The inverse of `changed`."""
+        writes = self.write_bytes_per_day
         return {
             "upload": rate_text(self.upload_bits_per_s) if self.upload_bits_per_s else None,
             "memory": bytes_text(self.memory_bytes) if self.memory_bytes else None,
             "threads": str(self.threads) if self.threads else None,
             "hours": str(self.hours) if self.hours else None,
             "traffic": str(self.traffic) if self.traffic else None,
+            "writes": f"{bytes_text(writes)}/day" if writes else None,
             "on_battery": None if self.runs_on_battery else "no",
         }
 
@@ -98,6 +105,8 @@ def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -
             return replace(limits, hours=None if lifts else read_hours(text))
         case "traffic":
             return replace(limits, traffic=None if lifts else _read_traffic(text))
+        case "writes":
+            return replace(limits, write_bytes_per_day=_read_writes(text))
     if text.lower() not in _YES_OR_NO:
         raise UserError(f"expected yes or no, got {text!r}")
     return replace(limits, runs_on_battery=_YES_OR_NO[text.lower()])
@@ -122,6 +131,18 @@ def _read_traffic(text: str) -> Allowance:
     allowance = read_allowance(text)
     _plausible(allowance.num_bytes, text)
     return allowance
+
+
+def _read_writes(text: str) -> int | None:
+    """Refuses "unlimited", since a node without this limit keeps to the default budget."""
+    if text.lower() == "none":
+        return None
+    with suppress(UserError):
+        allowance = read_allowance(text)
+        if allowance.period == "day" and allowance.num_bytes >= WRITE_BYTES_PER_DAY_MIN:
+            return allowance.num_bytes
+    least = bytes_text(WRITE_BYTES_PER_DAY_MIN)
+    raise UserError(f"expected {least}/day or more, or none for the default, got {text!r}")
 
 
 def _plausible(num_bytes: int, text: str) -> int:

@@ -49,3 +49,12 @@ def test_what_was_put_off_reaches_an_export_and_the_disk(tmp_path: Path) -> None
         held = node.versions()
         node.leave()
         assert all_reached(on_disk(), held)
+
+
+@pytest.mark.exhaustive
+def test_a_limit_takes_the_place_of_the_budget_and_the_page_says_so(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        node = swarm.join("anna", "--writes", "1TB/day", launcher=SPENT)
+        saved = node.until("merges", lambda _: min(node.versions() or [0]) > 3)["checkpoint"]
+        assert (saved["budget_bytes_per_day"], saved["unsaved_merges"]) == (10**12, 0)
+        assert saved["save_period_s"] == 1

@@ -6,10 +6,12 @@ from dataclasses import asdict
 
 from rich.filesize import decimal
 
+from p2pdiloco.limits.amounts import bytes_text
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
 from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -17,7 +19,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "limit",
         help="set or show what the node may use, and when",
         description="Changes the limits that are named, and shows all. They are in force within "
-        "seconds and outlast a restart. A change of threads or memory makes the node start anew.",
+        "seconds and outlast a restart. A change of threads, memory or writes restarts the node.",
     )
     add_target_options(parser)
     add_limit_flags(parser, takes_words=True)
@@ -38,6 +40,7 @@ def _rows(control: Control) -> Iterator[str]:
     period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
     when = "today" if period == "day" else f"this {period}"
     defaults = {"threads": f"{control.threads} (default)", "on_battery": "yes"}
+    defaults["writes"] = f"{bytes_text(BYTES_PER_DAY)}/day (default)"
     notes = {"traffic": f" ({decimal(control.traffic_bytes)} used {when})"}
     if limits.on_battery and is_on_battery() is None:
         notes["on_battery"] = " (this machine reports no battery)"

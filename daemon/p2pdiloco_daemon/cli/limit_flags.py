@@ -11,6 +11,10 @@ _FLAGS = {
     "threads": ("N", "CPU threads to train with, for each of --devices (default: the spare cores)"),
     "hours": ("FROM-TO", "run only then, in local time, such as 22:00-07:00 or 10pm-7am"),
     "traffic": ("SIZE/PERIOD", "sent plus received per day, week or month, such as 20GB/day"),
+    "writes": (
+        "SIZE/day",
+        "disk writes; the more, the less a crash of all nodes can lose (default: 50GB/day)",
+    ),
     "on_battery": ("yes|no", "whether to run while the machine is unplugged (default: yes)"),
 }
 _ANY_MACHINE = Machine(memory_bytes=1 << 30, num_cores=1)

@@ -202,6 +202,7 @@ class LearnerOptions:
     forkserver: Forkserver | None = None
     preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
+    write_limit: int | None = None
     worker: str = ""
     eval_every_steps: int = 100
     """At least this many steps between evaluations, and at least 19 times the time one takes."""
@@ -487,6 +488,7 @@ class Learner(Supervisor[Command, Message]):
             is_sharded=options.is_sharded,
             budget_bytes=options.budget_bytes,
             worker=options.worker,
+            write_limit=options.write_limit or 0,
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:

@@ -56,6 +56,7 @@ class LearnerProcess:
         shares: Shares | None = None,
         after_step: Callable[[], None] = lambda: None,
         evaluates_first: bool = False,
+        write_limit: int | None = None,
     ) -> None:
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
@@ -77,7 +78,7 @@ class LearnerProcess:
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
-        earned_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE)
+        earned_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
         self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, earned_s)
         self._next_checkpoint = clock() + self._checkpoint_period_s
         self._steps = Stopwatch(clock, queued)

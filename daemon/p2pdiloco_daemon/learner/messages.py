@@ -67,6 +67,8 @@ class Start:
     """The host memory that the node's limit leaves for all ranks and a rollout worker."""
     worker: str = ""
     """The backend of a rollout worker, for which the fit leaves room."""
+    write_limit: int = 0
+    """The node's write budget in bytes a day; 0 for the default."""
 
 
 @dataclass(frozen=True, slots=True)

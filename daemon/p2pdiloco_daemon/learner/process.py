@@ -194,6 +194,7 @@ def _lead(
         shares=trainer.shares if isinstance(trainer, RlLoop) else None,
         after_step=changes.report,
         evaluates_first=trainer.num_steps == 0,  # a restarted learner gets back to work first
+        write_limit=start.write_limit,
     )
     work_in_background()  # not before: importing torch is what everybody waits for
     process.run()

@@ -62,7 +62,7 @@ class Controller:
         self._directory = directory
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
-        self._begun_with: tuple[int, int | None] | None = None
+        self._begun_with: tuple[int | None, ...] | None = None
         self._power = None if state.is_on_battery is None else Power(state.is_on_battery)
         self._link: Link | None = None
         self._counted_bytes = 0
@@ -183,7 +183,7 @@ class Controller:
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self.status = self._status(situation)  # a pause may have run out during the save
         if self._begun_with and self._begun_with != self._start_settings():
-            self._stop("starting anew with other threads or memory")
+            self._stop("restarting with new limits on threads, memory or writes")
         if self._begun_with and (self.status.pause or self.has_left):
             self._stop("pausing" if self.status.pause else "asked to leave")
         self._changed.notify_all()
@@ -193,9 +193,9 @@ class Controller:
             logger.info("%s", why)
         self.must_stop = True
 
-    def _start_settings(self) -> tuple[int, int | None]:
+    def _start_settings(self) -> tuple[int | None, ...]:
         """Returns the settings that a node's processes cannot change while they run."""
-        return self.limits.threads or 0, self.limits.memory_bytes
+        return self.limits.threads, self.limits.memory_bytes, self.limits.write_bytes_per_day
 
     def _situation(self) -> Situation:
         is_on_battery = bool(self.state.is_on_battery)

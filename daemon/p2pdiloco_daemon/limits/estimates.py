@@ -34,6 +34,7 @@ from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.worker_needs import shares_memory, worker_bytes
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
+from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, seconds_to_earn
 
 DAEMON_FIXED_BYTES = 500_000_000
 """Daemon, forkserver and p2pd with their libraries, whatever the model."""
@@ -125,6 +126,12 @@ def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> DiskRelief:
     if (everything := states + _put_off_bytes(spec)) <= usable:
         return DiskRelief(True, True, everything)
     return DiskRelief(True, False, states) if states <= usable else DiskRelief(False, False, 0)
+
+
+def save_period_s(spec: RunSpec, write_limit: int | None = None) -> float:
+    """Returns the longest time between two saves of the model within the write budget. A crash of
+    all nodes can lose that much training."""
+    return max(1.0, seconds_to_earn(saved_bytes(spec), LINEAGE_SHARE, write_limit))
 
 
 def saved_bytes(spec: RunSpec) -> int:

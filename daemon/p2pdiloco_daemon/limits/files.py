@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 
 def _read_limits(texts: object) -> Limits:
-    if not isinstance(texts, dict) or set(NAMES) - set(texts):
+    if not isinstance(texts, dict) or set(NAMES) - set(texts) - {"writes"}:  # 0.3.0 lacks it
         raise ValueError(f"expected {', '.join(NAMES)}")
     try:
         return Limits().changed(texts)

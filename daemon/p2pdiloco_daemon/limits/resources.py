@@ -43,7 +43,6 @@ from p2pdiloco_daemon.limits.estimates import (
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
@@ -125,9 +124,8 @@ def _relief(spec: RunSpec, spare_bytes: int) -> DiskRelief:
     if not relief.keeps_budget:
         logger.warning(
             "memory is short, so every merge is written to the disk%s, which may take far more "
-            "than %s a day; %s more of free memory would avoid that",
+            "than the write budget; %s more of free memory would avoid that",
             "" if relief.holds_states else f" with {decimal(scratch_bytes(spec))} of scratch files",
-            decimal(BYTES_PER_DAY),
             decimal(round(disk_relief(spec).num_bytes / USABLE_SHARE - spare_bytes)),
         )
     return relief

@@ -154,8 +154,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(keeping_awake("Training a model", context.status.has_work))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        directory = context.node_dir.directory
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
+        directory, writes = context.node_dir.directory, control.limits.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief, writes))
         provisioner = await _until_stopped(_provision(context, signed.spec, storage), context.stop)
         if provisioner is None:
             return
@@ -342,6 +342,7 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
         is_sharded=context.options.is_sharded,
         threads=context.control.threads,
         budget_bytes=_budget(context, run),
+        write_limit=run.storage.write_limit,
         worker=context.options.worker(run.signed.spec),
         forkserver=context.options.forkserver,
     )

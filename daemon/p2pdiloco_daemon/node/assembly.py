@@ -24,7 +24,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.limits.estimates import DiskRelief
+from p2pdiloco_daemon.limits.estimates import DiskRelief, save_period_s
 from p2pdiloco_daemon.node.reporter import Reporter
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
@@ -78,6 +78,8 @@ class OpenNode:
         lag = LagMonitor(partial(tell_of_sleep, shell, self.look_again))
         command = export_command(peer.node_dir.directory)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
+        if shell.storage.keeps_budget:
+            self.reporter.save_period_s = save_period_s(spec, shell.storage.write_limit)
         self._peer, self._spec = peer, spec
 
     def application(self, content: NodeContent) -> web.Application:
@@ -115,7 +117,11 @@ class OpenNode:
 
 @contextmanager
 def open_storage(
-    spec: RunSpec, directory: Path, worker: ThreadPoolExecutor, relief: DiskRelief
+    spec: RunSpec,
+    directory: Path,
+    worker: ThreadPoolExecutor,
+    relief: DiskRelief,
+    write_limit: int | None = None,
 ) -> Iterator[NodeStorage]:
     """Opens the store of a directory that the caller has locked, and flushes it at the end."""
     fragments, is_short = fragments_of(spec), not relief.holds_states
@@ -124,7 +130,9 @@ def open_storage(
         Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
     ):
         replica = replica_of(spec, fragments)
-        storage = NodeStorage(replica, store, worker, disk, keeps_budget=relief.keeps_budget)
+        storage = NodeStorage(
+            replica, store, worker, disk, keeps_budget=relief.keeps_budget, write_limit=write_limit
+        )
         try:
             yield storage
         finally:

@@ -46,8 +46,8 @@ async def _serve(context: NodeContext, goes_on: asyncio.Event) -> None:
     relief = await asyncio.to_thread(relief_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        directory = context.node_dir.directory
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
+        directory, writes = context.node_dir.directory, context.control.limits.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief, writes))
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
         work = partial(_on_the_network, context, signed, node)

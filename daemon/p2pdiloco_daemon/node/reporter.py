@@ -24,6 +24,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
@@ -61,6 +62,7 @@ class Reporter:
     rollouts: RolloutReport | None = None
     dispatched: Callable[[], view.Dispatching] | None = None
     """Only in an rl run."""
+    save_period_s: float | None = None
     stopping: bool = False
 
     def __post_init__(self) -> None:
@@ -173,6 +175,8 @@ class Reporter:
                 error=self.storage.disk.error,
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
+                budget_bytes_per_day=self.storage.write_limit or BYTES_PER_DAY,
+                save_period_s=self.save_period_s,
                 why_over_budget=None if self.storage.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),

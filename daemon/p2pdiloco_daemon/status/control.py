@@ -28,6 +28,7 @@ class LimitTexts:
     threads: str | None = None
     hours: str | None = None
     traffic: str | None = None
+    writes: str | None = None
     on_battery: str | None = None
 
 

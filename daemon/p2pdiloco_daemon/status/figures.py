@@ -44,7 +44,8 @@ class Figure:
     """A template over the fields of the same class and of the status: "{step_s:duration}"."""
     fallback: str = ""
     """Replaces the note while a value in it is unknown."""
-    warn_above: float = inf
+    warn_above: float | str = inf
+    """A number, or the name of the field that has it."""
     bad_above: float = inf
     unless: str = ""
     """A section of the status whose presence hides this figure."""
@@ -117,11 +118,13 @@ def _is_awaited(figure: Figure, document: JsonObject) -> bool:
 def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject:
     level = values[name] if isinstance(values[name], int | float) else -inf
     note = _UnitFormatter().fill(in_unit(figure.note, unit), values)
+    bound = figure.warn_above
+    warn_above = values[bound] if isinstance(bound, str) else bound
     return {
         "label": in_unit(figure.label, unit),
         "text": _UnitFormatter().fill(f"{{{name}:{figure.unit}}}", values),
         "note": note or in_unit(figure.fallback, unit),
-        "tone": "bad" if level > figure.bad_above else "warn" if level > figure.warn_above else "",
+        "tone": "bad" if level > figure.bad_above else "warn" if level > warn_above else "",
     }
 
 

@@ -212,7 +212,7 @@ class Checkpoint:
     written_last_day_bytes: Annotated[
         int | None,
         Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
-        Figure("Written in 24 h", "bytes", warn_above=BYTES_PER_DAY, optional=True),
+        Figure("Written in 24 h", "bytes", warn_above="budget_bytes_per_day", optional=True),
     ] = None
     """The kernel's count for all of the node's processes, since its start at most. Linux only."""
     budget_bytes_per_day: Annotated[
@@ -220,6 +220,12 @@ class Checkpoint:
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
         Figure("Daily write budget", "bytes"),
     ] = BYTES_PER_DAY
+    save_period_s: Annotated[
+        float | None,
+        Metric("save_period_seconds", "Seconds of training that a crash of all nodes can lose."),
+        Figure("A crash of all nodes can lose", "duration", optional=True),
+    ] = None
+    """The longest time between two saves of the model. None if every merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[

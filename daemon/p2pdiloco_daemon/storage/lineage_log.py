@@ -8,7 +8,6 @@ All calls block.
 """
 
 import logging
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -87,7 +86,7 @@ class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
     def __init__(
-        self, store: Store, replica: Replica, keeps_budget: bool, clock: Clock = time.monotonic
+        self, store: Store, replica: Replica, keeps_budget: bool, clock: Clock, limit: int | None
     ) -> None:
         """In a robust run, the log reaches back `ROLLBACK_MAX` merges."""
         self._store = store
@@ -100,7 +99,7 @@ class LineageLog:
         """Records of merges that were not written."""
         shares = [size + SHARE_FLOOR_BYTES for size in self._sizes]
         self._unwritten = [  # the largest write is a snapshot and an average
-            Unwritten(Allowance(LINEAGE_SHARE * share / sum(shares), 2 * size, clock))
+            Unwritten(Allowance(LINEAGE_SHARE * share / sum(shares), 2 * size, clock, limit))
             for size, share in zip(self._sizes, shares, strict=True)
         ]
 

@@ -98,6 +98,7 @@ class NodeStorage:
         disk: ThreadPoolExecutor,
         *,
         keeps_budget: bool = True,
+        write_limit: int | None = None,
         clock: Clock = time.monotonic,
     ) -> None:
         num = len(replica.fragments)
@@ -107,7 +108,7 @@ class NodeStorage:
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
-        self.keeps_budget = keeps_budget
+        self.keeps_budget, self.write_limit = keeps_budget, write_limit
         self.put_off: dict[str, Callable[[], None]] = {}
         """Writes of other parts that wait for the budget, by name. `flush` makes them."""
         self.kept: KeptStates | None = None
@@ -119,9 +120,9 @@ class NodeStorage:
         self.disk = DiskQueue(disk)
         self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
-        self.log = LineageLog(store, replica, keeps_budget, clock)
+        self.log = LineageLog(store, replica, keeps_budget, clock, write_limit)
         self.fallback = Fallback(store, self.log, num)
-        self.ledger_allowance = Allowance(LEDGER_SHARE, 0, clock)
+        self.ledger_allowance = Allowance(LEDGER_SHARE, 0, clock, write_limit)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]

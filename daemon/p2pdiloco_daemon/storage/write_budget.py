@@ -5,10 +5,11 @@ put off, and its content stays in memory.
 """
 
 from collections.abc import Callable
+from functools import partial
 
 DAY_S = 86_400
 BYTES_PER_DAY = 50_000_000_000
-"""A consumer SSD of 1 TB is rated for about 600 TB. This takes 3 % of that in a year."""
+"""The default. A consumer SSD of 1 TB is rated for about 600 TB; this takes 3 % of that a year."""
 
 LINEAGE_SHARE = 0.6
 """For merges, snapshots and averages. Fragments divide it by size."""
@@ -25,8 +26,10 @@ FILE_BYTES = 16_384
 Clock = Callable[[], float]
 
 
-def seconds_to_earn(num_bytes: int, share: float) -> float:
-    return DAY_S * num_bytes / (share * BYTES_PER_DAY)
+def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> float:
+    """Returns how long a share of the budget takes to allow this write. `limit` is the user's
+    budget in bytes a day."""
+    return DAY_S * num_bytes / (share * (limit or BYTES_PER_DAY))
 
 
 class Allowance:
@@ -35,16 +38,18 @@ class Allowance:
     It starts full, less two of its largest writes, which is what a node's start takes.
     """
 
-    def __init__(self, share: float, largest_bytes: int, clock: Clock) -> None:
-        self._share, self._clock = share, clock
-        largest_s = seconds_to_earn(largest_bytes, share)
+    def __init__(
+        self, share: float, largest_bytes: int, clock: Clock, limit: int | None = None
+    ) -> None:
+        self._seconds_for, self._clock = partial(seconds_to_earn, share=share, limit=limit), clock
+        largest_s = self._seconds_for(largest_bytes)
         self._saved_up_s = max(SAVED_UP_S, largest_s)
         self._earning_since = clock() - max(0.0, SAVED_UP_S - 2 * largest_s)
 
     def allows(self, num_bytes: int = 0) -> bool:
-        return self._clock() - self._earning_since >= seconds_to_earn(num_bytes, self._share)
+        return self._clock() - self._earning_since >= self._seconds_for(num_bytes)
 
     def spend(self, num_bytes: int) -> None:
         """Takes the bytes that were written. What has not been earned delays the next write."""
         since = max(self._earning_since, self._clock() - self._saved_up_s)
-        self._earning_since = since + seconds_to_earn(num_bytes, self._share)
+        self._earning_since = since + self._seconds_for(num_bytes)

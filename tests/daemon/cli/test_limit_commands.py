@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.limits.settings import NAMES
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli import node_client
 from p2pdiloco_daemon.cli.main import build_parser, main
@@ -42,6 +43,7 @@ def test_limits_are_stored_for_the_next_start(
         "  threads     3",
         "  hours       none",
         "  traffic     none (0 bytes used today)",
+        "  writes      50GB/day (default)",
         "  on battery  yes",
     ]
 
@@ -92,6 +94,6 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     parser = build_parser()
     before, defaults = parser.parse_args(words.split()), vars(parser.parse_args(["join"]))
     assert parser.parse_args(["join", *handover_options(before)]) == before
-    remembered = {"invite", "name", "upload", "memory", "threads", "hours", "traffic", "on_battery"}
+    remembered = {"invite", "name", *NAMES}
     untried = {key for key, value in vars(before).items() if value == defaults[key]}
     assert untried == {*remembered, "unless_ended", "handover_fd", "run", "wanted_run", "forget"}

@@ -278,7 +278,7 @@ def test_the_options_of_a_first_peer_mean_the_same_when_parsed_again() -> None:
 
 
 def test_each_option_of_join_is_kept_or_known_to_need_no_keeping() -> None:
-    limits = {"upload", "memory", "threads", "hours", "traffic", "on_battery"}
+    limits = {"upload", "memory", "threads", "hours", "traffic", "writes", "on_battery"}
     remembered = {"invite", "name", "data", "allow_code", *limits}
     of_one_start = {"run", "dir", "supervisor_fd", "events", "handover_fd", "unless_ended"}
     of_one_start |= {"wanted_run", "forget", "typed"}

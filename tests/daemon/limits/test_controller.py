@@ -208,6 +208,20 @@ def test_a_node_that_starts_anew_does_not_say_that_it_leaves(tmp_path: Path) -> 
     asyncio.run(scenario(started(tmp_path)))
 
 
+def test_a_limit_on_writes_restarts_the_node_and_is_kept(tmp_path: Path) -> None:
+    async def scenario(control: Controller) -> None:
+        async with control.watching():
+            control.begin()
+            await control.act("limits", {"writes": "1TB/day"})
+            assert control.comes_back
+
+    asyncio.run(scenario(started(tmp_path)))
+    assert started(tmp_path).limits == Limits(write_bytes_per_day=10**12)
+    path = tmp_path / "node-control.json"
+    path.write_text(path.read_text().replace('"writes": "1TB/day",', ""))  # as 0.3.0 wrote it
+    assert started(tmp_path).limits == Limits()
+
+
 def test_workers_share_the_spare_cores_but_not_a_number_that_was_given(tmp_path: Path) -> None:
     control = started(tmp_path)
     control.num_workers = 2

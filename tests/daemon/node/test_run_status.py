@@ -56,6 +56,7 @@ class Reported(Script):
                     disk=Stub(saved_at=None, error=None),
                     bytes_on_disk=0,
                     keeps_budget=True,
+                    write_limit=None,
                     log=Stub(num_unsaved=0),
                 ),
                 notes=[],

@@ -211,6 +211,7 @@ def test_limits_are_typed_undisturbed_and_refused_beside_their_field(
     page.get_by_label("CPU threads").fill("")
     page.get_by_label("Hours", exact=True).fill("00:00-23:59")
     page.get_by_label("Traffic", exact=True).fill("20GB/day")
+    page.get_by_label("Disk writes").fill("0.5TB/day")
     page.get_by_label("Pause while on battery").check()
     button(page, "Save limits").tap()
     expect(page.locator("#limits-note")).to_have_text("Saved.")
@@ -223,6 +224,7 @@ def test_limits_are_typed_undisturbed_and_refused_beside_their_field(
         "threads": None,
         "hours": "00:00-23:59",
         "traffic": "20GB/day",
+        "writes": "500GB/day",
         "on_battery": "no",
     }
     assert page.evaluate("document.documentElement.scrollWidth") == PHONE["viewport"]["width"]

@@ -23,7 +23,7 @@ DOCUMENTED_KEYS = """
 app_version attempt
 checkpoint.budget_bytes_per_day checkpoint.bytes_on_disk checkpoint.error
 checkpoint.last_saved_s_ago checkpoint.unsaved_merges checkpoint.why_over_budget
-checkpoint.written_last_day_bytes
+checkpoint.save_period_s checkpoint.written_last_day_bytes
 disagreement.curve[] disagreement.outputs disagreement.parameters disagreement.parameters_share
 events[].seconds_ago events[].text
 dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajectories.ended
@@ -82,7 +82,8 @@ sentence state directory traffic.upload_capacity_bytes_per_s
 findings[].advice findings[].cause findings[].detail findings[].headline findings[].label
 findings[].tone control.pause.cause control.pause.sentence control.pause.until control.problem
 control.limits.hours control.limits.memory control.limits.on_battery control.limits.threads
-control.limits.traffic control.limits.upload control.threads control.traffic_bytes
+control.limits.traffic control.limits.upload control.limits.writes control.threads
+control.traffic_bytes
 synchronizer.is_self synchronizer.peer
 term
 tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending tokens.processed

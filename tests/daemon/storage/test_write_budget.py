@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from tiny_run import (
     rot,
 )
 
+from benchmarks.harness import virtual_swarm
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco.simulation.machine import KeyedSigner
@@ -60,16 +62,17 @@ def assert_one_lineage(swarm: Swarm) -> None:
     assert not any(each.storage.disk.error for each in swarm.nodes.values())
 
 
-@pytest.mark.parametrize("num_bytes", [10**6, 540 * 10**6, 7 * 10**9])
-def test_a_greedy_writer_gets_its_share_of_a_week(num_bytes: int) -> None:
+@pytest.mark.parametrize("num_bytes", [10**7, 540 * 10**6, 7 * 10**9])
+@pytest.mark.parametrize("limit", [None, 10 * BYTES_PER_DAY])
+def test_a_greedy_writer_gets_its_share_of_a_week(num_bytes: int, limit: int | None) -> None:
     now, written = 0.0, 0
-    allowance = Allowance(0.5, num_bytes, lambda: now)
+    allowance = Allowance(0.5, num_bytes, lambda: now, limit)
     while now < 7 * DAY_S:
         now += 60
         while allowance.allows(num_bytes):
             allowance.spend(num_bytes)
             written += num_bytes
-    assert 0.95 < written / (3.5 * BYTES_PER_DAY) < 1.01
+    assert 0.95 < written / (3.5 * (limit or BYTES_PER_DAY)) < 1.01
 
 
 def test_a_swarm_keeps_to_a_budget_that_has_no_room_for_every_merge(
@@ -152,6 +155,27 @@ def test_an_export_gets_the_newest_model_and_its_average_on_request(tmp_path: Pa
         exported, _ = current_model(swarm.spec, tmp_path / A)
         assert not request.is_open and list(exported.versions) == node.versions
         assert min(average.num_samples for average in exported.averages) > 1
+
+    play_swarm(tmp_path, scenario)
+
+
+@pytest.mark.usefixtures("spent")
+def test_a_node_with_a_higher_limit_saves_the_run_from_a_crash_of_all(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A)
+        await swarm.train(1)
+        monkeypatch.setattr(virtual_swarm, "NodeStorage", partial(NodeStorage, write_limit=10**12))
+        swarm.start(B)
+        await swarm.train(30)
+        await swarm.settle()
+        held = swarm.nodes[B].versions
+        await swarm.kill(A, B)
+        assert not any(versions_on_disk(swarm, A)) and versions_on_disk(swarm, B) == held
+        swarm.start(A, B, has_genesis=False)
+        await swarm.train(5)
+        assert min(swarm.nodes[A].versions) >= min(held) > 4
 
     play_swarm(tmp_path, scenario)
 

@@ -31,6 +31,8 @@ SEEDED = settings(derandomize=True, deadline=None, database=None)
         ("hours", "12:00-13:00,00:00-06:00", "noon-1pm, 12am-6am"),
         ("traffic", "20GB/day", "20GB/day|20 GB per day|20g/d|20GB a day|20GB daily"),
         ("traffic", "1.5TB/month", "1.5TB/month|1,5 tb / mo"),
+        ("writes", "500GB/day", "500GB/day|0.5 TB a day"),
+        ("writes", None, "none"),
         ("on_battery", "no", "no|No|false|off"),
         ("on_battery", None, "yes|none"),
         ("upload", None, "none|None|unlimited"),
@@ -66,6 +68,10 @@ def test_spellings_of_a_limit_mean_the_same(name: str, shown: str | None, spelli
         ("hours", "00:00-24:00", "to run all day"),
         ("traffic", "20GB", "per day, week or month"),
         ("traffic", "20GB/year", "per day, week or month"),
+        *(
+            ("writes", text, "5GB/day or more, or none for the default")
+            for text in ("unlimited", "0", "500GB", "1GB/day", "1TB/month")
+        ),
         ("on_battery", "maybe", "yes or no"),
     ],
 )

@@ -10,6 +10,7 @@ const LIMITS = {
   threads: (text) => `threads ${text}`,
   hours: (text) => `hours ${text}`,
   traffic: (text) => `traffic ${text}`,
+  writes: (text) => `writes ${text}`,
   on_battery: () => "not on battery",
 };
 
