@@ -13,15 +13,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.optim.fragment_state import FragmentState
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Rollback, Target
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
-from p2pdiloco_daemon.storage.kept_states import RECORDS_MAX, KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
@@ -48,8 +47,7 @@ logger = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True)
 class Candidate:
     kept: KeptState
-    states: Sequence[FragmentState]
-    chains: Sequence[Sequence[Record]]
+    checkpoint: Checkpoint
 
 
 class Keeper:
@@ -75,20 +73,17 @@ class Keeper:
 
     def candidate(self) -> Candidate | None:
         """Returns the held model, if all of it is merged and the core knows its records."""
-        states, chains = list[FragmentState](), list[Sequence[Record]]()
-        for register in self._node.registers:
-            state, chain = self._storage.replica.state(register.index), register.chain
-            if not (state and chain and chain.head and chain.head.state_digest == state.digest):
-                return None
-            states.append(state)
-            chains.append(chain.records[-RECORDS_MAX:])
+        checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
+        heads = [records[-1] for _, records in checkpoint if records]
+        if self._node.going_back or len(heads) < len(self._node.registers):
+            return None
         kept = KeptState(
-            targets=tuple(Target(chain[-1].version, chain[-1].digest) for chain in chains),
-            digests=tuple(state.digest for state in states),
-            tokens=min(chain[-1].tokens_total for chain in chains),
+            targets=tuple(Target(head.version, head.digest) for head in heads),
+            digests=tuple(head.state_digest for head in heads),
+            tokens=min(head.tokens_total for head in heads),
             taken_at=time.time(),
         )
-        return None if self._node.going_back else Candidate(kept, states, chains)
+        return Candidate(kept, checkpoint)
 
     def offer(self, candidate: Candidate, loss: float | None = None) -> None:
         kept = candidate.kept.model_copy(update={"loss": loss})
@@ -143,9 +138,11 @@ class Keeper:
             if kept.loss is not None and any(each.targets == kept.targets for each in before):
                 self._disk.describe(kept)
             elif num_places and is_new and kept in thinned([*before, kept], num_places):
-                self._disk.write(kept, candidate.states, candidate.chains)
+                self._disk.write(kept, candidate.checkpoint)
                 with self._files.locked():  # no order may name a state while it is removed
-                    named = self._named(min(chain[-1].epoch for chain in candidate.chains))
+                    named = self._named(
+                        min(each.records[-1].epoch for each in candidate.checkpoint)
+                    )
                     self._disk.keep_only(thinned([*before, kept], num_places, named))
         finally:
             self._written = self._disk.listed()

@@ -90,8 +90,6 @@ class CatchUpHandlers:
         if info is None:
             return
         state = await self._storage.read_state(p, info.version, info.state_digest)
-        if state is None and (kept := self._storage.kept):
-            state = await self._storage.disk.run(kept.read_state, p, info.state_digest)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
         chain = self._shell.node.state.registers[p].chain

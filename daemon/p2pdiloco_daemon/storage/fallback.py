@@ -8,24 +8,15 @@ All calls block, and are made in the disk thread.
 """
 
 import shutil
-from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.storage.lineage_log import LineageLog
+from p2pdiloco_daemon.storage.lineage_log import Checkpoint, FragmentCheckpoint, LineageLog
 from p2pdiloco_daemon.storage.store import FALLBACK, UNFINISHED_FALLBACK, Store
-
-
-class Held(NamedTuple):
-    """A fragment's state, and the newest records that lead to it."""
-
-    state: FragmentState
-    records: tuple[Record, ...]
 
 
 class Fallback:
@@ -33,9 +24,9 @@ class Fallback:
         self._store, self._log, self._num_fragments = store, log, num_fragments
         self._kept: Store | None = None
         self._records: dict[int, tuple[Record, ...]] = {}
-        self._unwritten: dict[int, Held] = {}
+        self._unwritten: dict[int, FragmentCheckpoint] = {}
 
-    def keep(self, model: Sequence[Held]) -> None:
+    def keep(self, model: Checkpoint) -> None:
         """Replaces the fallback. Raises StoreError or StateDamagedError, and then there is none."""
         self.drop()
         unfinished, folder = (self._store.directory / f for f in (UNFINISHED_FALLBACK, FALLBACK))
@@ -55,7 +46,7 @@ class Fallback:
     def _open(self, directory: Path) -> Store:
         return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
 
-    def _pin(self, held: Held, kept: Store) -> bool:
+    def _pin(self, held: FragmentCheckpoint, kept: Store) -> bool:
         """Returns whether `kept` leads to the state. It gets at least an earlier one."""
         p = held.state.fragment
         self._store.link_log(p, _packed(held), kept)
@@ -63,7 +54,7 @@ class Fallback:
             self._write(held, kept)
         return kept.leads_to(p, held.state.version)
 
-    def _write(self, held: Held, kept: Store) -> None:
+    def _write(self, held: FragmentCheckpoint, kept: Store) -> None:
         state, packed, before = held.state, _packed(held), kept.num_bytes_written
         verify_digest(state)
         kept.save_snapshot(state, packed.get(state.version), missed=packed)
@@ -103,5 +94,5 @@ class Fallback:
         return self._kept.read_merge(fragment, version, digest) if self._kept else None
 
 
-def _packed(held: Held) -> dict[int, bytes]:
+def _packed(held: FragmentCheckpoint) -> dict[int, bytes]:
     return {record.version: record.pack() for record in held.records}

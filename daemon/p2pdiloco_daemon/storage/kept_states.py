@@ -36,6 +36,7 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
+from p2pdiloco_daemon.storage.lineage_log import Checkpoint
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 RECORDS_MAX = 16
@@ -78,15 +79,13 @@ class KeptStates:
                 warn_skipped(path, "is damaged")
         return sorted(found, key=lambda state: state.taken_at)
 
-    def write(
-        self, kept: KeptState, states: Sequence[FragmentState], chains: Sequence[Sequence[Record]]
-    ) -> None:
+    def write(self, kept: KeptState, checkpoint: Checkpoint) -> None:
         """Raises StoreError if the disk fails, and then leaves nothing behind."""
         folder = self.folder / str(kept.version)
         try:
             with disk_access(folder):
                 folder.mkdir(parents=True, exist_ok=True)
-            for state, records in zip(states, chains, strict=True):
+            for state, records in checkpoint:
                 packed = msgpack.packb([record.pack() for record in records[-RECORDS_MAX:]])
                 parts = state_parts(state)
                 head = seal(state.fragment, state.version, packed, parts, state.digest)
@@ -126,7 +125,7 @@ class KeptStates:
                     return records, (SnapshotInfo(entry.version, entry.digest),)
         return None
 
-    def read_state(self, fragment: int, digest: str) -> FragmentState | None:
+    def read_state(self, fragment: int, _version: int, digest: str) -> FragmentState | None:
         with logging_store_errors():
             kept = self._holder(fragment, digest)
             return self._read(kept, fragment) if kept else None

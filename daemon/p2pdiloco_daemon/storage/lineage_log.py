@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from p2pdiloco.errors import PeerError, StoreError
 from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
@@ -28,6 +29,7 @@ from p2pdiloco.protocol.lineage import (
     describe,
     unpack_record,
 )
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
@@ -44,6 +46,16 @@ SHARE_FLOOR_BYTES = 1 << 18
 """A fragment's share of the budget counts this beside its state: its records weigh as much."""
 
 logger = logging.getLogger(__name__)
+
+
+class FragmentCheckpoint(NamedTuple):
+    """A fragment's state, and the newest records that lead to it."""
+
+    state: FragmentState
+    records: tuple[Record, ...]
+
+
+Checkpoint = Sequence[FragmentCheckpoint]
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,6 +334,18 @@ class LineageLog:
                 held = self._unwritten[fragment].snapshots[version]
                 self._save_snapshot(*held, leased, 0)
         return self._store.state_part(fragment, version, digest)
+
+
+def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Checkpoint | None:
+    """Returns the current model, or None while a state is missing or is ahead of its chain."""
+    checkpoint = []
+    for register in registers:
+        state, chain = replica.state(register.index), register.chain
+        digest = chain and (chain.head.state_digest if chain.head else chain.digest)
+        if not (state and chain and state.digest == digest):
+            return None
+        checkpoint.append(FragmentCheckpoint(state, tuple(chain.records)))
+    return checkpoint
 
 
 def snapshot_period(state_bytes: int, payload_bytes: int) -> int:

@@ -443,11 +443,10 @@ class NodeStorage:
         return await self.compute(pack_state, held) if held else None
 
     async def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
-        """A state that this node has, from memory or disk, checked."""
-        key = fragment, version, digest
-        return await self._held_state(*key) or await self.disk.run(
-            lambda: self.store.read_state(*key) or self.fallback.read_state(*key)
-        )
+        """Returns a verified state from the first source that has it."""
+        key, sources = (fragment, version, digest), (self.store, self.fallback, self.kept)
+        found = (source.read_state(*key) for source in sources if source)
+        return await self._held_state(*key) or await self.disk.run(next, filter(None, found), None)
 
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         held = self.replica.state(fragment)

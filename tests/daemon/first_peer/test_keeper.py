@@ -197,7 +197,7 @@ def test_the_order_names_a_listed_state_which_then_stays(
     [target] = targets_of(run.files.orders().rollback)
     records, [snapshot] = run.storage.kept.page(0, target)
     assert records == (run.chain.record(1),)
-    assert run.storage.kept.read_state(0, snapshot.state_digest).anchor[0] == 1
+    assert run.storage.kept.read_state(0, 1, snapshot.state_digest).anchor[0] == 1
 
 
 def test_no_order_is_signed_for_a_state_that_members_could_not_get(run: Run) -> None:

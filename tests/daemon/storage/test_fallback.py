@@ -12,7 +12,7 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, rot
 from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_daemon.storage.fallback import Held
+from p2pdiloco_daemon.storage.lineage_log import FragmentCheckpoint
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
@@ -22,7 +22,8 @@ KEPT = 6
 
 async def keep(storage: NodeStorage) -> None:
     state = storage.replica.state(P)
-    await storage.disk.run(storage.fallback.keep, [Held(state, HISTORY.records[: state.version])])
+    checkpoint = [FragmentCheckpoint(state, HISTORY.records[: state.version])]
+    await storage.disk.run(storage.fallback.keep, checkpoint)
 
 
 async def keep_and_go_on(storage: NodeStorage) -> None:

@@ -5,10 +5,9 @@ import math
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
-from p2pdiloco_daemon.storage.fallback import Held
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 
 DEADLINE_S = 600.0
 """For the model to be whole. Whoever scores it has a deadline that follows its own speed."""
@@ -51,18 +50,10 @@ class Checks:
         loss = measured.loss if math.isfinite(measured.loss) else math.inf
         self._shell.post(events.ModelScored(loss, digests, precision=measured.precision))
 
-    async def _model(self) -> list[Held]:
+    async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
         for _ in range(round(DEADLINE_S / LOOK_S)):
-            model = [self._held(register) for register in self._shell.node.state.registers]
-            if all(model):
-                return [held for held in model if held]
+            if model := checkpoint_of(self._storage.replica, self._shell.node.state.registers):
+                return model
             await asyncio.sleep(LOOK_S)
         raise P2PDilocoError(f"the model was not ready in {DEADLINE_S:.0f} s")
-
-    def _held(self, register: FragmentProgress) -> Held | None:
-        state, chain = self._storage.replica.state(register.index), register.chain
-        if state is None or chain is None:
-            return None
-        is_known = state.digest == (chain.head.state_digest if chain.head else chain.digest)
-        return Held(state, tuple(chain.records)) if is_known else None
