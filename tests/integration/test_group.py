@@ -29,9 +29,11 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.models.sharding import reshard, shard_model
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.protocol.spans import packed
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.learner.group import Group
+from p2pdiloco_daemon.learner.messages import LearnerSettings
 
 pytestmark = [
     pytest.mark.loopback,
@@ -157,9 +159,9 @@ def _live_alike(alone: InnerLoop, folder: Path, group: Group) -> None:
     expected = Scorer(alone.model).score().nats_per_token
     assert group.score().nats_per_token == pytest.approx(expected, rel=1e-4)
     assert group.predictions() == Scorer(alone.model).predictions()
+    group.configure(LearnerSettings(progress=2, peaks=(0.003, 0.007)))
+    alone.set_peaks(0.003, 0.007), alone.follow(2)
     for trainer in (group, alone):
-        trainer.set_peaks(0.003, 0.007)
-        trainer.follow(2)
         for p, fragment in enumerate(trainer.fragments):
             trainer.rebase_fragment(p, np.full(fragment.size, 0.01, np.float32), 0.9, 1, 1)
     _step_alike(group, alone, folder)
@@ -179,9 +181,9 @@ def _compare(model: Any, optimizer: str, batch_size: int, fit: Fit, folder: Path
 
 def _go_on_alike(alone: InnerLoop, folder: Path, group: Group) -> None:
     vectors = np.split(_weights(alone), [alone.fragments[0].size])
+    group.configure(LearnerSettings(progress=3, peaks=(0.003, 0.007)))
+    alone.set_peaks(0.003, 0.007), alone.follow(3)
     for trainer in (group, alone):
-        trainer.set_peaks(0.003, 0.007)
-        trainer.follow(3)
         for p, vector in enumerate(vectors):
             trainer.overwrite_fragment(p, vector)
     _step_alike(group, alone, folder)
@@ -269,7 +271,7 @@ def _read_dealt_blocks() -> None:
     loop.parallelism = Replicas()
 
     def step_alike(group: Group) -> None:
-        group.deal([(100, 200)]), alone.deal([(100, 200)])
+        group.configure(LearnerSettings(blocks=packed([(100, 200)]))), alone.deal([(100, 200)])
         result, expected = group.step(), alone.step()
         assert result.loss == pytest.approx(expected.loss) and result.blocks == ((100, 101),)
 

@@ -243,11 +243,12 @@ class _Session:
                 self._say(
                     f"waiting up to {seconds:.0f} s for the last steps to be merged (Ctrl-C skips)"
                 )
-        elif isinstance(command, messages.SetPeaks):
-            self._say("the owner has amended the learning rates; this script keeps its own")
-        elif isinstance(command, messages.Steer) and not self._was_steered:
-            self._was_steered = True
-            self._say(
-                "the run scales its learning rates or lowers them towards its end; this script "
-                "keeps its own, and is left out of merges if they are far higher"
-            )
+        elif isinstance(command, messages.LearnerSettings):
+            if command.peaks:
+                self._say("the owner has amended the learning rates; this script keeps its own")
+            if command.factors and not self._was_steered:
+                self._was_steered = True
+                self._say(
+                    "the run scales its learning rates or lowers them towards its end; this script "
+                    "keeps its own, and is left out of merges if they are far higher"
+                )

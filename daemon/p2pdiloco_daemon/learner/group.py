@@ -5,7 +5,7 @@ shares a step between them.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from enum import IntEnum
 from pathlib import Path
@@ -22,11 +22,11 @@ from p2pdiloco.learn.parallel import Replicas, Shards
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.sharding import reshard, shard_model
-from p2pdiloco.protocol.spans import Span, packed, unpacked
 from p2pdiloco.tasks.base import Score, Task
-from p2pdiloco_daemon.learner.interface import Evaluator
-from p2pdiloco_daemon.learner.messages import Answers
+from p2pdiloco_daemon.learner.interface import Evaluator, configure
+from p2pdiloco_daemon.learner.messages import Answers, LearnerSettings
 from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
+from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 
 COLLECTIVE_TIMEOUT = timedelta(minutes=10)
 """The longest wait for another rank within a step, or for it to build its model."""
@@ -36,13 +36,10 @@ T = TypeVar("T")
 
 class _Signal(IntEnum):
     STEP = 0
-    FOLLOW = 1
-    SET_PEAKS = 2
-    SAVE = 3
-    SCORE = 4
-    PREDICT = 5
-    STEER = 6
-    DEAL = 7
+    CONFIGURE = 1
+    SAVE = 2
+    SCORE = 3
+    PREDICT = 4
 
 
 def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
@@ -105,23 +102,10 @@ class Group(LocalFragments):
             self.count_step(result.tokens, result.steps)
         return result
 
-    def follow(self, step: int) -> None:
-        self._ranks.send(_Signal.FOLLOW, step)
-        self._trainer.follow(step)
-
-    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
-        for rate in (learning_rate, muon_learning_rate):
-            self._ranks.send(_Signal.SET_PEAKS, value=rate)
-        self._trainer.set_peaks(learning_rate, muon_learning_rate)
-
-    def steer(self, rate_factor: float, batch_factor: int) -> None:
-        self._ranks.send(_Signal.STEER, batch_factor, rate_factor)
-        self._trainer.steer(rate_factor, batch_factor)
-
-    def deal(self, spans: Sequence[Span]) -> None:
-        self._ranks.send(_Signal.DEAL)
-        self._ranks.shared_bytes(packed(spans))
-        self._trainer.deal(spans)
+    def configure(self, settings: LearnerSettings) -> None:
+        self._ranks.send(_Signal.CONFIGURE)
+        self._ranks.shared_bytes(pack(settings))
+        configure(self._trainer, settings)
 
     def save(self, path: Path) -> None:
         self._send_if_sharded(_Signal.SAVE)
@@ -142,18 +126,12 @@ class Group(LocalFragments):
     def serve(self) -> NoReturn:
         """Repeats rank 0's operations, and sleeps in between."""
         while True:
-            signal, index, value = self._tensors.follow()
-            match _Signal(signal):
+            match _Signal(self._tensors.follow()[0]):
                 case _Signal.STEP:
                     self._trainer.step()
-                case _Signal.FOLLOW:
-                    self._trainer.follow(index)
-                case _Signal.SET_PEAKS:
-                    self._trainer.set_peaks(value, self._ranks.receive()[2])
-                case _Signal.STEER:
-                    self._trainer.steer(value, index)
-                case _Signal.DEAL:
-                    self._trainer.deal(unpacked(self._ranks.shared_bytes(b"")))
+                case _Signal.CONFIGURE:
+                    data = self._ranks.shared_bytes(b"")
+                    configure(self._trainer, *MessageReader([LearnerSettings]).feed(data))
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
                 case _Signal.SCORE:

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from p2pdiloco.protocol.spans import Span
-from p2pdiloco_daemon.learner.messages import Answers
+from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco_daemon.learner.messages import Answers, LearnerSettings
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
-    from p2pdiloco.learn.local_model import StepResult
+    from p2pdiloco.learn.local_model import LocalModel, StepResult
     from p2pdiloco.tasks.base import Score
 
 
@@ -44,14 +44,6 @@ class Trainer(Fragments, Protocol):
 
     def step(self) -> "StepResult": ...
 
-    def follow(self, step: int) -> None: ...
-
-    def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None: ...
-
-    def steer(self, rate_factor: float, batch_factor: int) -> None: ...
-
-    def deal(self, spans: Sequence[Span]) -> None: ...
-
     def save(self, path: Path) -> None: ...
 
 
@@ -65,3 +57,14 @@ class Evaluator(Protocol):
         """Answers held-out prompts; None if this learner cannot."""
 
     def predictions(self) -> bytes: ...
+
+
+def configure(trainer: "LocalModel", settings: LearnerSettings) -> None:
+    if settings.progress is not None:
+        trainer.follow(settings.progress)
+    if settings.peaks:
+        trainer.set_peaks(*settings.peaks)
+    if settings.factors:
+        trainer.steer(*settings.factors)
+    if settings.blocks is not None:
+        trainer.deal(unpacked(settings.blocks))

@@ -33,7 +33,6 @@ from p2pdiloco_daemon.learner.messages import (
     Blended,
     CheckpointFailed,
     Command,
-    Deal,
     EndRound,
     Evaluate,
     Evaluated,
@@ -43,6 +42,7 @@ from p2pdiloco_daemon.learner.messages import (
     IncomingScored,
     Install,
     Installed,
+    LearnerSettings,
     Limit,
     LoopEnded,
     Measured,
@@ -56,14 +56,11 @@ from p2pdiloco_daemon.learner.messages import (
     ScoreIncoming,
     SetEager,
     SetPaused,
-    SetPeaks,
-    SetProgress,
     ShardOpened,
     ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
     Start,
-    Steer,
     StepsDone,
     Stop,
     TakeSnapshot,
@@ -301,31 +298,26 @@ class Learner(Supervisor[Command, Message]):
 
     def follow(self, step: int) -> None:
         """Moves the learning-rate schedule to this step of the run."""
-        if child := self._ready_child():
-            child.send(SetProgress(step))
+        self._send(LearnerSettings(progress=step))
 
     def amend(self, amendment: Amendment) -> None:
         """Sets the peak learning rates of this process. The next one starts with the spec's."""
         inner = self._options.spec.inner
-        if child := self._ready_child():
-            adamw = amendment.inner_learning_rate or inner.learning_rate
-            muon = amendment.muon_learning_rate or inner.muon_learning_rate
-            child.send(SetPeaks(float(adamw), float(muon)))
+        adamw = amendment.inner_learning_rate or inner.learning_rate
+        muon = amendment.muon_learning_rate or inner.muon_learning_rate
+        self._send(LearnerSettings(peaks=(float(adamw), float(muon))))
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         """Scales the rates and the batch of this process. The next one starts with the spec's."""
-        if child := self._ready_child():
-            child.send(Steer(float(rate_factor), batch_factor))
+        self._send(LearnerSettings(factors=(float(rate_factor), batch_factor)))
 
     def limit(self, tokens: int | None) -> None:
         """Has this process rest once it has trained so many tokens. The next one has no limit."""
-        if child := self._ready_child():
-            child.send(Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
+        self._send(Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
 
     def deal(self, spans: Sequence[Span]) -> None:
         """Names the blocks of the data that this process reads next."""
-        if child := self._ready_child():
-            child.send(Deal(packed(spans)))
+        self._send(LearnerSettings(blocks=packed(spans)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;
@@ -400,8 +392,7 @@ class Learner(Supervisor[Command, Message]):
 
     def evaluate(self) -> None:
         """Asks for an `Evaluated`; none comes if the learner is not running."""
-        if child := self._ready_child():
-            child.send(Evaluate())
+        self._send(Evaluate())
 
     async def score(self, anchors: Sequence[Vector]) -> Measured | None:
         """Returns the held-out score of these values, or None if the run has none."""
@@ -588,8 +579,12 @@ class Learner(Supervisor[Command, Message]):
 
     def _set_paused(self, paused: bool) -> None:
         self._paused = paused
+        self._send(SetPaused(paused))
+
+    def _send(self, command: Command) -> None:
+        """Sends a command if the process is ready, and drops it otherwise."""
         if child := self._ready_child():
-            child.send(SetPaused(paused))
+            child.send(command)
 
     def _ready_child(self) -> Connection[Command] | None:
         return self._child if self._child and self._child.is_ready else None

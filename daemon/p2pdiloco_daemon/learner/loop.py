@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import assert_never
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco.protocol.spans import packed, unpacked
+from p2pdiloco.protocol.spans import packed
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
@@ -57,6 +57,7 @@ class LearnerProcess:
         after_step: Callable[[], None] = lambda: None,
         evaluates_first: bool = False,
         write_limit: int | None = None,
+        configure: Callable[[messages.LearnerSettings], None] = lambda _: None,
     ) -> None:
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
@@ -71,7 +72,7 @@ class LearnerProcess:
         """The episodes that the trainer learns from, in an rl run."""
         self._share_pieces = bytearray()
         self._is_idle = False
-        self._after_step = after_step
+        self._after_step, self._configure = after_step, configure
         self._evaluation_wanted = evaluates_first
         self._incoming_model: messages.ScoreIncoming | None = None
         self._evaluated_at = clock()
@@ -129,14 +130,8 @@ class LearnerProcess:
 
     def _handle(self, command: messages.TrainingCommand) -> None:
         match command:
-            case messages.SetProgress():
-                self._trainer.follow(command.step)
-            case messages.SetPeaks():
-                self._trainer.set_peaks(command.learning_rate, command.muon_learning_rate)
-            case messages.Steer():
-                self._trainer.steer(command.rate_factor, command.batch_factor)
-            case messages.Deal():
-                self._trainer.deal(unpacked(command.spans))
+            case messages.LearnerSettings():
+                self._configure(command)
             case messages.Evaluate():
                 self._evaluation_wanted = True
             case messages.ScoreIncoming():

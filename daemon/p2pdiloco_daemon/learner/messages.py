@@ -109,26 +109,17 @@ class SetEager:
 
 
 @dataclass(frozen=True, slots=True)
-class SetProgress:
-    """Moves the learning-rate schedule to this step of the run."""
+class LearnerSettings:
+    """Changes the trainer's settings from the next step on. None leaves one as it is."""
 
-    step: int
-
-
-@dataclass(frozen=True, slots=True)
-class SetPeaks:
-    """The peak learning rates of AdamW and Muon from the next step on."""
-
-    learning_rate: float
-    muon_learning_rate: float
-
-
-@dataclass(frozen=True, slots=True)
-class Steer:
-    """The factors on the scheduled rates and on the spec's batch, from the next step on."""
-
-    rate_factor: float
-    batch_factor: int
+    progress: int | None = None
+    """The step of the run that the learning-rate schedule is at."""
+    peaks: tuple[float, float] | None = None
+    """The peak learning rates of AdamW and Muon."""
+    factors: tuple[float, int] | None = None
+    """The factors on the scheduled rates and on the spec's batch."""
+    blocks: bytes | None = None
+    """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,13 +127,6 @@ class Limit:
     """The tokens of this process after which it acts as if paused."""
 
     tokens: int
-
-
-@dataclass(frozen=True, slots=True)
-class Deal:
-    """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
-
-    spans: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,9 +222,7 @@ class Linger:
     is_merged: bool = False
 
 
-TrainingCommand = (
-    SetProgress | SetPeaks | Steer | Deal | Evaluate | ScoreIncoming | Learn | Advise | Linger
-)
+TrainingCommand = LearnerSettings | Evaluate | ScoreIncoming | Learn | Advise | Linger
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -293,7 +275,7 @@ class StepsDone:
     learning_rate: float = 0.0
     """AdamW's rate in the last step."""
     blocks: bytes = b""
-    """The dealt blocks that were begun, packed as in `Deal`."""
+    """The dealt blocks that were begun, packed as in `LearnerSettings`."""
 
 
 @dataclass(frozen=True, slots=True)

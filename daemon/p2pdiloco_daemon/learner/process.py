@@ -9,9 +9,10 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -32,7 +33,7 @@ from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.group import Group, build_trainer, join_group
-from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
+from p2pdiloco_daemon.learner.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
@@ -110,7 +111,8 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     model = task.model(fit.precision, start.device)
     trainer = task.trainer(model, start.node_key, start.device, fit)
     local = _prepare(start, spec, task, trainer, why_fit)
-    _lead(start, control, memory_fd, local, trainer, TaskEvaluator(control, task, model))
+    evaluator = TaskEvaluator(control, task, model)
+    _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
 
 
 def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
@@ -135,7 +137,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 
     with running_ranks(devices, serve), _as_memory_error(), suppress(EOFError):
         local, group = join(0)
-        _lead(start, control, memory_fd, local, group, group)
+        _lead(start, control, memory_fd, local, group, group, group.configure)
 
 
 def _open(start: Start) -> tuple[RunSpec, Task]:
@@ -175,6 +177,7 @@ def _lead(
     local: _Rank,
     trainer: Trainer,
     evaluator: Evaluator,
+    on_settings: Callable[[messages.LearnerSettings], None],
 ) -> None:
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
     if local.checkpoint_problem:
@@ -195,6 +198,7 @@ def _lead(
         after_step=changes.report,
         evaluates_first=trainer.num_steps == 0,  # a restarted learner gets back to work first
         write_limit=start.write_limit,
+        configure=on_settings,
     )
     work_in_background()  # not before: importing torch is what everybody waits for
     process.run()

@@ -13,7 +13,7 @@ from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment
-from p2pdiloco_daemon.learner.messages import Advise, Command, Install, Linger, Steer
+from p2pdiloco_daemon.learner.messages import Advise, Command, Install, LearnerSettings, Linger
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
@@ -45,7 +45,8 @@ def script() -> Iterator[Attached]:
 
 
 def test_a_script_is_told_once_that_it_does_not_follow_the_runs_rates(script: Attached) -> None:
-    script.receive(Steer(0.5, 1), Steer(0.25, 1), Advise("change the seed"))
+    steered = (LearnerSettings(factors=(rate, 1)) for rate in (0.5, 0.25))
+    script.receive(LearnerSettings(progress=3), *steered, Advise("change the seed"))
     assert "keeps its own" in script.said[0] and script.said[1:] == ["change the seed"]
 
 

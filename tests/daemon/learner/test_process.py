@@ -20,6 +20,7 @@ from p2pdiloco.tasks.rl.episodes import pack as pack_episode
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.interface import configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import (
     Blend,
@@ -33,13 +34,13 @@ from p2pdiloco_daemon.learner.messages import (
     Install,
     Installed,
     Learn,
+    LearnerSettings,
     Limit,
     Message,
     ReleaseSnapshot,
     RoundEnded,
     Saving,
     SetPaused,
-    SetPeaks,
     ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
@@ -159,6 +160,7 @@ class Scene:
             eval_every_steps,
             self.clock,
             shares=shares,
+            configure=lambda settings: configure(self.trainer, settings),
         )
 
     def run(self, script: Mapping[int, Sequence[Command]]) -> list[Message]:
@@ -346,7 +348,7 @@ def test_it_stops_at_its_limit_without_being_told_again(scene: Scene) -> None:
 
 
 def test_new_peaks_apply_from_the_next_step(scene: Scene) -> None:
-    heard = scene.run({0: BOTH, 1: [SetPeaks(0.5, 0.25)], 2: [Stop()]})
+    heard = scene.run({0: BOTH, 1: [LearnerSettings(peaks=(0.5, 0.25))], 2: [Stop()]})
     assert [each.learning_rate for each in heard if isinstance(each, StepsDone)] == [0.0, 0.5]
 
 

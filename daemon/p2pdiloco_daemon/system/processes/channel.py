@@ -6,7 +6,7 @@ order]`. The messages themselves are dataclasses of `learner.messages` and `roll
 
 from collections.abc import Callable, Sequence
 from dataclasses import fields
-from typing import TYPE_CHECKING, Generic, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Generic, TypeVar, get_args, get_origin, get_type_hints
 
 import msgpack
 
@@ -77,7 +77,14 @@ class MessageReader(Generic[M]):
     def _build(self, name: str, values: list[object]) -> M:
         hints = self._hints[name]
         if len(values) != len(hints) or not all(
-            type(value) is hint for value, hint in zip(values, hints.values(), strict=True)
+            _fits(value, hint) for value, hint in zip(values, hints.values(), strict=True)
         ):
             raise ChannelError(f"a {name} has the fields {', '.join(hints)}, got {values!r:.80}")
         return self._kinds[name](*values)
+
+
+def _fits(value: object, hint: object) -> bool:
+    parts = get_args(hint)
+    if get_origin(hint) is tuple:
+        return type(value) is tuple and tuple(map(type, value)) == parts
+    return any(_fits(value, each) for each in parts) if parts else type(value) is hint

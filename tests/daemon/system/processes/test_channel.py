@@ -11,6 +11,7 @@ from p2pdiloco_daemon.learner.messages import (
     Command,
     Evaluate,
     Install,
+    LearnerSettings,
     Message,
     Start,
     StepsDone,
@@ -41,7 +42,8 @@ def message_reader() -> MessageReader[Message]:
 
 
 def test_messages_come_out_as_they_went_in() -> None:
-    commands: list[Command] = [START, Install(1, 7, 3), Evaluate()]
+    commands: list[Command] = [START, Install(1, 7, 3), Evaluate(), LearnerSettings()]
+    commands.append(LearnerSettings(0, (0.5, 0.25), (0.5, 2), b""))
     assert command_reader().feed(b"".join(pack(command) for command in commands)) == commands
 
 
@@ -71,7 +73,8 @@ def test_anything_else_is_no_share(share: object) -> None:
 def test_every_field_is_a_kind_the_channel_checks() -> None:
     kinds = (*get_args(Command), *get_args(Message))
     types = {field.type for kind in kinds for field in dataclasses.fields(kind)}
-    assert types == {int, float, str, bool, bytes}
+    optional = {each | None for each in (int, bytes, tuple[float, float], tuple[float, int])}
+    assert types == {int, float, str, bool, bytes, *optional}
 
 
 @pytest.mark.parametrize(
@@ -85,6 +88,10 @@ def test_every_field_is_a_kind_the_channel_checks() -> None:
         msgpack.packb(["Install", 1, 2, "3"]),
         msgpack.packb(["Install", 1, 2, True]),
         msgpack.packb(["StepsDone", 1, 1, 1, 1.0, 1.0, 1.0]),
+        msgpack.packb(["Install", 1, 2, None, 0.0, 0, 0, False]),
+        msgpack.packb(["LearnerSettings", "1", None, None, None]),
+        msgpack.packb(["LearnerSettings", None, [0.5], None, None]),
+        msgpack.packb(["LearnerSettings", None, None, [0.5, 2.0], None]),
         msgpack.packb([1, 2, 3]),
         msgpack.packb({"Install": [1, 2, 3]}),
     ],
