@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
@@ -34,7 +34,7 @@ from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump, Sample
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
 DUTY_CYCLE = 0.05
 """The share of the time that scores take, in a child with its start or in a learner."""
@@ -94,7 +94,8 @@ class Evaluator:
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
         self._path = directory / FOLDER / "scores.json"
         self._scores = read_model(self._path, _Scores) or _Scores()
-        self._best_bytes = 4 * sum(p.size for p in storage.replica.fragments)
+        share = CHECKPOINT_SHARE - (KEPT_SHARE if keeper else 0.0)
+        storage.disk.set_budget(BEST, share, 4 * sum(p.size for p in storage.replica.fragments))
         self._failed: tuple[str, ...] = ()
         """The digests of the model that could not be scored last."""
         self._diverged_in: int | None = None
@@ -148,14 +149,12 @@ class Evaluator:
         """Scores the base, new models within the duty cycle, and the final one at once."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
-        share = CHECKPOINT_SHARE - (KEPT_SHARE if self._keeper else 0.0)
-        self._allowance = Allowance(share, self._best_bytes, now)
         awaits_base = self._scores.base is None
         while True:
             await asyncio.sleep(LOOK_S)
             self._drop_void_best()
-            if BEST in self._storage.put_off and self._takes_write():
-                self._storage.disk.save(BEST, self._storage.put_off.pop(BEST))
+            if self._is_finished:
+                self._storage.disk.save_deferred(ignores_budget=True)
             if epoch != self._node.state.epoch:  # the owner wants to see the rollback's effect
                 due_at, epoch = now(), self._node.state.epoch
             if must_wait() and not self._is_finished:  # waiting must not count as scoring
@@ -283,8 +282,7 @@ class Evaluator:
         storage = self._storage
         if any(each and each.precision != precision for each in (self.best, self._scores.newest)):
             logger.warning("scores are in %s now, so the best model is scored again", precision)
-            if write := storage.put_off.pop(BEST, None):
-                await storage.disk.run(write)
+            await storage.disk.write_now(BEST)
             best, sizes = None, [p.size for p in storage.replica.fragments]
             if self.best:
                 with logging_store_errors():
@@ -318,21 +316,17 @@ class Evaluator:
                 logger.warning("%s; it is tried again later", self.problem)
 
     async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
-        storage, write = self._storage, partial(write_best, self._directory, scored, anchors)
-        if self._takes_write():
-            await storage.disk.run(write)
-            storage.put_off.pop(BEST, None)
+        disk, write = self._storage.disk, partial(write_best, self._directory, scored, anchors)
+        if disk.try_spend(BEST, is_forced=self._is_finished or not disk.keeps_budget):
+            earlier = disk.deferred_writes.pop(BEST, None)  # or it could overwrite this one
+            try:
+                await disk.run(write)
+            except StoreError:
+                disk.deferred_writes.update({BEST: earlier} if earlier else {})
+                raise
         else:
-            storage.put_off[BEST] = write
+            disk.deferred_writes[BEST] = write
         self.best = scored
-
-    def _takes_write(self) -> bool:
-        """Returns whether the best model may be written now, and if so charges the budget."""
-        may_wait = self._storage.keeps_budget and not self._is_finished
-        if may_wait and not self._allowance.allows(self._best_bytes):
-            return False
-        self._allowance.spend(self._best_bytes)
-        return True
 
     async def _score(
         self, anchors: Sequence[Vector], score: Score, is_final: bool
@@ -361,7 +355,7 @@ class Evaluator:
         if self.best and self._is_void(self.best):
             logger.warning("the best model is dropped, because it may contain a false merge")
             self.best = None
-            self._storage.put_off.pop(BEST, None)
+            self._storage.disk.deferred_writes.pop(BEST, None)
             self._storage.disk.save(BEST, remove_best, self._directory)
 
     def _is_void(self, scored: ScoredModel) -> bool:

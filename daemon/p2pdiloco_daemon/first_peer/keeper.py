@@ -22,7 +22,7 @@ from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
 from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, Allowance
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 
 STATES_MAX = 8
@@ -57,7 +57,7 @@ class Keeper:
         self._files, self._node, self._storage = files, node, storage
         self._disk = storage.kept = KeptStates(kept_folder(files.directory), storage.store.scratch)
         self._num_bytes = sum(map(storage.replica.state_bytes, range(len(node.registers))))
-        self._allowance = Allowance(KEPT_SHARE, self._num_bytes, time.monotonic)
+        storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
         self._written = self._disk.listed()
         self._unwritten: KeptState | None = None
         """The best one, until it is written."""
@@ -91,19 +91,17 @@ class Keeper:
         same = [each for each in self._written if each.version == kept.version]
         if same and (loss is None or same[0].loss is not None):
             return
-        storage, write = self._storage, partial(self._write, replace(candidate, kept=kept))
+        disk, write = self._storage.disk, partial(self._write, replace(candidate, kept=kept))
         if best_of([*filter(None, [self.best]), kept]) is kept:
-            self._unwritten, storage.put_off[KEPT] = kept, write
-            self._write_best_if_allowed()
-        elif KEPT not in storage.put_off and self._allowance.allows(self._num_bytes):
-            self._allowance.spend(self._num_bytes)
-            storage.disk.save(KEPT, write)
+            self._unwritten, disk.deferred_writes[KEPT] = kept, write
+            disk.save_deferred()
+        elif KEPT not in disk.deferred_writes and disk.try_spend(KEPT):
+            disk.save(KEPT, write)
 
     async def run(self, scores_work: Callable[[], bool]) -> None:
         """Keeps states without a score whenever the evaluator offers none."""
         while True:
             await asyncio.sleep(PERIOD_S)
-            self._write_best_if_allowed()
             self._unscored_s += PERIOD_S
             is_due = self._unscored_s >= UNSCORED_S or not scores_work()
             if is_due and (candidate := self.candidate()):
@@ -118,16 +116,8 @@ class Keeper:
                 self._disk.describe(kept.model_copy(update={"loss": new}))
             self._written = self._disk.listed()
 
-        if write := self._storage.put_off.pop(KEPT, None):
-            await self._storage.disk.run(write)
+        await self._storage.disk.write_now(KEPT)
         await self._storage.disk.run(describe)
-
-    def _write_best_if_allowed(self) -> None:
-        storage = self._storage
-        may_write = self._allowance.allows(self._num_bytes) or not storage.keeps_budget
-        if may_write and KEPT in storage.put_off:
-            self._allowance.spend(self._num_bytes)
-            storage.disk.save(KEPT, storage.put_off.pop(KEPT))
 
     def _write(self, candidate: Candidate) -> None:
         """Runs in the disk thread."""

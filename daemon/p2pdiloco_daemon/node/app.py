@@ -342,7 +342,7 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
         is_sharded=context.options.is_sharded,
         threads=context.control.threads,
         budget_bytes=_budget(context, run),
-        write_limit=run.storage.write_limit,
+        write_limit=run.storage.disk.write_limit,
         worker=context.options.worker(run.signed.spec),
         forkserver=context.options.forkserver,
     )

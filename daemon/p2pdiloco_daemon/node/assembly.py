@@ -78,8 +78,8 @@ class OpenNode:
         lag = LagMonitor(partial(tell_of_sleep, shell, self.look_again))
         command = export_command(peer.node_dir.directory)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
-        if shell.storage.keeps_budget:
-            self.reporter.save_period_s = save_period_s(spec, shell.storage.write_limit)
+        if shell.storage.disk.keeps_budget:
+            self.reporter.save_period_s = save_period_s(spec, shell.storage.disk.write_limit)
         self._peer, self._spec = peer, spec
 
     def application(self, content: NodeContent) -> web.Application:

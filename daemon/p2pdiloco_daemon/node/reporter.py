@@ -175,9 +175,9 @@ class Reporter:
                 error=self.storage.disk.error,
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
-                budget_bytes_per_day=self.storage.write_limit or BYTES_PER_DAY,
+                budget_bytes_per_day=self.storage.disk.write_limit or BYTES_PER_DAY,
                 save_period_s=self.save_period_s,
-                why_over_budget=None if self.storage.keeps_budget else OVER_BUDGET,
+                why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),
             events=[

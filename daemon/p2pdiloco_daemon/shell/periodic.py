@@ -123,10 +123,11 @@ def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bo
 
 
 async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:
-    """Saves the ledger and measures the disk, every few seconds."""
+    """Saves the ledger and deferred writes, and measures the disk, every few seconds."""
     while True:
         await asyncio.sleep(SAVE_PERIOD_S)
         if storage.ledger_allowance.allows():
             shell.save()
+        storage.disk.save_deferred()
         await storage.answer_save_request()
         await storage.measure_disk(directory)

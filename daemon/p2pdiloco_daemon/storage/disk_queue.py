@@ -8,9 +8,11 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import ParamSpec, TypeVar
 
 from p2pdiloco.errors import StoreError
+from p2pdiloco_daemon.storage.write_budget import Allowance, Clock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,8 +31,16 @@ logger = logging.getLogger(__name__)
 class DiskQueue:
     """The queue of file operations. `disk` has one thread, and the caller shuts it down."""
 
-    def __init__(self, disk: ThreadPoolExecutor) -> None:
+    def __init__(
+        self, disk: ThreadPoolExecutor, keeps_budget: bool, write_limit: int | None, clock: Clock
+    ) -> None:
+        self.keeps_budget, self.write_limit = keeps_budget, write_limit
+        self.allowance = partial(Allowance, clock=clock, limit=write_limit)
+        """Makes the token bucket for a share of this node's budget."""
+        self.deferred_writes: dict[str, Callable[[], None]] = {}
+        """The newest write of each item that is over budget."""
         self.saved_at: float | None = None
+        self._budgets: dict[str, tuple[Allowance, int]] = {}
         self._disk = disk
         self._num_waiting = 0
         self._is_slow = False
@@ -66,6 +76,28 @@ class DiskQueue:
         self._num_waiting += 1
         loop = asyncio.get_running_loop()
         return self._disk.submit(self._write, loop, what, lambda: call(*args, **kwargs))
+
+    def set_budget(self, what: str, share: float, num_bytes: int) -> None:
+        """Gives an item a share of the write budget. Each write of it costs `num_bytes`."""
+        self._budgets[what] = self.allowance(share, num_bytes), num_bytes
+
+    def try_spend(self, what: str, is_forced: bool = False) -> bool:
+        """Returns whether an item may be written now, and if so charges its budget."""
+        allowance, num_bytes = self._budgets[what]
+        if is_allowed := is_forced or allowance.allows(num_bytes):
+            allowance.spend(num_bytes)
+        return is_allowed
+
+    def save_deferred(self, ignores_budget: bool = False) -> None:
+        """Queues the deferred writes that the budget allows by now."""
+        for what in list(self.deferred_writes):
+            if ignores_budget or self.try_spend(what, is_forced=not self.keeps_budget):
+                self.save(what, self.deferred_writes.pop(what))
+
+    async def write_now(self, what: str) -> None:
+        """Makes an item's deferred write, if it has one, outside the budget."""
+        if write := self.deferred_writes.pop(what, None):
+            await self.run(write)
 
     async def written(self, merge: Future[None]) -> None:
         """Returns when a merge is on disk, or the disk has refused it or is too slow."""

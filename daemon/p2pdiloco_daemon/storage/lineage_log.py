@@ -31,9 +31,10 @@ from p2pdiloco.protocol.lineage import (
 )
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
-from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, Allowance, Clock
+from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, Allowance
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
 """Merges between snapshots. Each divides the next, so donors agree while payload sizes vary."""
@@ -97,13 +98,11 @@ class Unwritten:
 class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
-    def __init__(
-        self, store: Store, replica: Replica, keeps_budget: bool, clock: Clock, limit: int | None
-    ) -> None:
+    def __init__(self, store: Store, replica: Replica, disk: DiskQueue) -> None:
         """In a robust run, the log reaches back `ROLLBACK_MAX` merges."""
         self._store = store
         self._depth = ROLLBACK_MAX if replica.is_robust else 0
-        self._keeps_budget = keeps_budget
+        self._keeps_budget = disk.keeps_budget
         self._adopting: dict[int, Adopting] = {}
         self._void: set[int] = set()
         self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
@@ -111,7 +110,7 @@ class LineageLog:
         """Records of merges that were not written."""
         shares = [size + SHARE_FLOOR_BYTES for size in self._sizes]
         self._unwritten = [  # the largest write is a snapshot and an average
-            Unwritten(Allowance(LINEAGE_SHARE * share / sum(shares), 2 * size, clock, limit))
+            Unwritten(disk.allowance(LINEAGE_SHARE * share / sum(shares), 2 * size))
             for size, share in zip(self._sizes, shares, strict=True)
         ]
 

@@ -59,7 +59,7 @@ from p2pdiloco_daemon.storage.rounds import (
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Allowance, Clock
+from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Clock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -108,21 +108,18 @@ class NodeStorage:
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
-        self.keeps_budget, self.write_limit = keeps_budget, write_limit
-        self.put_off: dict[str, Callable[[], None]] = {}
-        """Writes of other parts that wait for the budget, by name. `flush` makes them."""
         self.kept: KeptStates | None = None
         """Only the first peer has them."""
         self.store = store
         self._worker = worker
         self._num_computing = 0
         self.num_computed = 0
-        self.disk = DiskQueue(disk)
+        self.disk = DiskQueue(disk, keeps_budget, write_limit, clock)
         self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
-        self.log = LineageLog(store, replica, keeps_budget, clock, write_limit)
+        self.log = LineageLog(store, replica, self.disk)
         self.fallback = Fallback(store, self.log, num)
-        self.ledger_allowance = Allowance(LEDGER_SHARE, 0, clock, write_limit)
+        self.ledger_allowance = self.disk.allowance(LEDGER_SHARE, 0)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
@@ -378,8 +375,7 @@ class NodeStorage:
 
     def flush(self) -> None:
         """Queues all writes that the budget has put off."""
-        while self.put_off:
-            self.disk.save(*self.put_off.popitem())
+        self.disk.save_deferred(ignores_budget=True)
         self.disk.save("fallback", self.fallback.flush)
         for p in range(len(self.replica.fragments)):
             if held := self.replica.state(p):
@@ -392,7 +388,7 @@ class NodeStorage:
             if await self.disk.run(lambda: request.is_open):
                 self.flush()
                 await self.disk.run(request.answer)
-            elif self.put_off or self.log.has_put_off:
+            elif self.disk.deferred_writes or self.log.has_put_off:
                 await self.disk.run(request.offer)
 
     # ---------------------------------------------------------------- what others may read

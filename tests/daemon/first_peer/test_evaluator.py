@@ -3,7 +3,7 @@
 import asyncio
 import errno
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from inline_disk import InlineDisk
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UserError
@@ -36,14 +37,6 @@ BASE_LOSS = 9
 SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
 
 
-class InlineDisk:
-    async def run(self, call: Callable[..., object], *args: object) -> object:
-        return call(*args)
-
-    def save(self, what: str, call: Callable[..., None], *args: object) -> None:
-        call(*args)
-
-
 class Run:
     """A model of one value, which is its loss."""
 
@@ -63,7 +56,7 @@ class Run:
         )
         self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
         self.average: Any = None
-        self.put_off: dict[str, Callable[[], None]] = {}
+        self.disk = InlineDisk()
         self.num_scores = 0
         self.finishes_meanwhile = False
         self.members: list[tuple[None, SimpleNamespace]] = []
@@ -81,9 +74,7 @@ class Run:
         replica = SimpleNamespace(
             fragments=[SimpleNamespace(index=0, size=1)], state=lambda _: self.state
         )
-        storage: Any = SimpleNamespace(
-            replica=replica, disk=InlineDisk(), keeps_budget=True, put_off=self.put_off
-        )
+        storage: Any = SimpleNamespace(replica=replica, disk=self.disk)
         evaluator = Evaluator(self.directory, self.node, storage, self.curves, self.average)
 
         async def main() -> None:
@@ -152,7 +143,7 @@ def test_a_best_model_waits_for_the_budget_or_the_end(
     assert not best_path(run.directory).exists()
     run.node.condition = Condition.FINISHED
     run.follow([None], every_s=2)
-    assert read_best(run.directory, [1])[0].loss == 2 and not run.put_off
+    assert read_best(run.directory, [1])[0].loss == 2 and not run.disk.deferred_writes
 
 
 def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:

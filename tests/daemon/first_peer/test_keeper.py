@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from full_disk import FullDisk
+from inline_disk import InlineDisk
 from protocol_builders import make_record
 
 from benchmarks.harness.virtual_clock import run_virtual
@@ -28,7 +29,7 @@ from p2pdiloco_daemon.cli import owner
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer import keeper
 from p2pdiloco_daemon.first_peer.directory import kept_folder
-from p2pdiloco_daemon.first_peer.keeper import KEPT, STATES_MAX, Keeper, num_places, thinned
+from p2pdiloco_daemon.first_peer.keeper import STATES_MAX, Keeper, num_places, thinned
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, write_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage import write_budget
@@ -52,9 +53,7 @@ class Run:
         self.storage: Any = SimpleNamespace(
             replica=SimpleNamespace(state=lambda _: self.state, state_bytes=lambda _: 32),
             store=SimpleNamespace(scratch=Scratch(None)),
-            disk=SimpleNamespace(save=lambda _, write: write(), run=asyncio.to_thread),
-            put_off={},
-            keeps_budget=True,
+            disk=InlineDisk(),
         )
         node: Any = SimpleNamespace(registers=[FragmentProgress(0, self.chain)], going_back=set())
         self.keeper = Keeper(self.files, node, self.storage)
@@ -163,8 +162,10 @@ def test_only_the_best_waits_for_the_budget(run: Run, monkeypatch: pytest.Monkey
     monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
     run.merge(3, 2, 9)
     assert run.kept() == [] and run.keeper.best and run.keeper.best.loss == 2
-    run.storage.put_off.pop(KEPT)()
-    assert run.kept() == ["2"]
+    for days, kept in ((1, []), (365, ["2"])):
+        run.storage.disk.now += days * write_budget.DAY_S
+        run.storage.disk.save_deferred()
+        assert run.kept() == kept
 
 
 def test_a_full_disk_or_a_crash_leaves_only_whole_states(

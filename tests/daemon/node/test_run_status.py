@@ -53,10 +53,8 @@ class Reported(Script):
                 node=self.node,
                 storage=Stub(
                     replica=replica,
-                    disk=Stub(saved_at=None, error=None),
+                    disk=Stub(saved_at=None, error=None, keeps_budget=True, write_limit=None),
                     bytes_on_disk=0,
-                    keeps_budget=True,
-                    write_limit=None,
                     log=Stub(num_unsaved=0),
                 ),
                 notes=[],
