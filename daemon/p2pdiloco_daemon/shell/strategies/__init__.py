@@ -1,7 +1,5 @@
-"""The I/O of each strategy. `base` has the interface.
+"""The I/O of each strategy. Read in this order:
 
-base       The base of a strategy's handlers, for its actions and learner events.
-gossip/    The I/O of gossip: vectors are exchanged with partners and mixed.
-hybrid     Adds gossip below the quorum: learners exchange and blend their values.
-quorum/    The I/O of quorum merges.
+base     The interface, and what all strategies share.
+quorum/  The default strategy.
 """

@@ -1,6 +1,4 @@
-"""The I/O of quorum merges.
+"""The I/O of quorum merges. Start with:
 
-audits     Fetches the contributions that a record names, and recomputes its merge.
-checks     Keeps a fallback and scores the swarm's model, for a check of lone work.
-handlers   Prepares contributions; at the synchronizer, pulls and merges them.
+handlers  Prepares contributions; at the synchronizer, pulls and merges them.
 """
