@@ -20,14 +20,14 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreRequest, Wanted, examine
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScoreRequest, examine
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 
-EVERYTHING = Wanted(base=True, samples=True, is_urgent=True)
+EVERYTHING = ScoreOptions(base=True, samples=True, is_urgent=True)
 LENGTH = 40
 
 
@@ -90,7 +90,7 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
 
 
 def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
-    request = ScoreRequest(chat.directory, Wanted(base=True, is_urgent=True))
+    request = ScoreRequest(chat.directory, ScoreOptions(base=True, is_urgent=True))
     loss = chat.task.score(chat.model(chat.base)).nats_per_token
     found = scoring._score_here(request, lambda _: None)
     assert found == Findings(base=Measured(pytest.approx(loss)))

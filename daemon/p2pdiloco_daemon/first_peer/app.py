@@ -19,7 +19,7 @@ from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer import messages
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
-from p2pdiloco_daemon.first_peer.entrance import Entrance
+from p2pdiloco_daemon.first_peer.invite_addresses import InviteAddresses
 from p2pdiloco_daemon.first_peer.linger import linger
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.members_file import read_members
@@ -62,14 +62,14 @@ async def _serve(
             peer.status.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
-        entrance, watcher = Entrance(peer), OrderWatcher(peer, observer)
-        work = partial(_on_the_network, peer, observer, entrance)
+        addresses, watcher = InviteAddresses(peer), OrderWatcher(peer, observer)
+        work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
         beside = companion and partial(companion, peer, observer)
-        await run_until(ended, _attend(peer, watcher, duties, entrance, beside, stop))
+        await run_until(ended, _attend(peer, watcher, duties, addresses, beside, stop))
 
 
 @asynccontextmanager
@@ -89,17 +89,17 @@ async def _attend(
     peer: FirstPeer,
     watcher: OrderWatcher,
     duties: list[str],
-    entrance: Entrance,
+    addresses: InviteAddresses,
     beside: Callable[[], Coroutine[None, None, None]] | None,
     stop: asyncio.Event,
 ) -> None:
-    audience = await entrance.first_audience()
+    audience = await addresses.first_audience()
     await watcher.write()
-    invites = await entrance.invites(audience)
+    invites = await addresses.invites(audience)
     send_event("invite", next(iter(invites.values())))
     peer.options.say(messages.welcome(peer.options, invites, audience, duties))
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(entrance.tell_of_changes(audience), name="new invites")
+        tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
         tasks.create_task(watcher.run(), name="orders and members")
         if beside:
             await beside()
@@ -167,7 +167,7 @@ async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
 
 
 async def _on_the_network(
-    peer: FirstPeer, observer: Observer | None, entrance: Entrance, host: Host
+    peer: FirstPeer, observer: Observer | None, addresses: InviteAddresses, host: Host
 ) -> None:
     """Serves the peer API and stays announced, for as long as this host lives."""
     options, signed = peer.options, peer.options.signed
@@ -177,7 +177,7 @@ async def _on_the_network(
     add_files(app, options.files, peer.traffic)
     async with host.serving(app), asyncio.TaskGroup() as tasks:
         peer.registry.update_run(peer=host.peer_id, page_url=peer.status.page_url)
-        tasks.create_task(entrance.keep(host), name="entrance")
+        tasks.create_task(addresses.keep(host), name="invite addresses")
         await (observer.discover(host) if observer else _stay_announced(peer, host))
 
 

@@ -25,8 +25,8 @@ from p2pdiloco_daemon.first_peer.best_model import (
 )
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
-from p2pdiloco_daemon.first_peer.keeper import KEPT_SHARE, Keeper
-from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.first_peer.retention import KEPT_SHARE, CheckpointRetention
+from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
@@ -45,7 +45,7 @@ BEST = "best model"
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
-Score = Callable[[Sequence[Vector], Wanted], Awaitable[Findings]]
+Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
 """See `scoring.examine`."""
 
 _Curve = tuple[tuple[int, float], ...]
@@ -84,17 +84,17 @@ class Evaluator:
         storage: NodeStorage,
         curves: CurveWriter,
         average: RunningAverage | None = None,
-        keeper: Keeper | None = None,
+        retention: CheckpointRetention | None = None,
         scored_on: str = "held-out",
     ) -> None:
-        self._average, self._keeper = average, keeper
+        self._average, self._retention = average, retention
         self._scale = Scale(node.state.config.rolls_out, scored_on)
         self.best = describe_best(directory)
         self.problem: str | None = None
         self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
         self._path = directory / FOLDER / "scores.json"
         self._scores = read_model(self._path, _Scores) or _Scores()
-        share = CHECKPOINT_SHARE - (KEPT_SHARE if keeper else 0.0)
+        share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         storage.disk.set_budget(BEST, share, 4 * sum(p.size for p in storage.replica.fragments))
         self._failed: tuple[str, ...] = ()
         """The digests of the model that could not be scored last."""
@@ -135,7 +135,7 @@ class Evaluator:
         return _as_rewards(evaluation) if self._scale.is_reward else evaluation
 
     def _jump(self) -> LossJump | None:
-        kept, newest = self._keeper.best if self._keeper else None, self._scores.newest
+        kept, newest = self._retention.best if self._retention else None, self._scores.newest
         if kept is None or kept.loss is None or self._scale.is_reward:
             return None
         epoch, most = self._node.state.epoch, kept.loss + max(JUMP_MIN, JUMP_SHARE * kept.loss)
@@ -164,7 +164,7 @@ class Evaluator:
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
             states = self._unscored()
             is_due = is_due and (self._average is None or self._average.can_add(states))
-            is_due = is_due and (self._keeper is None or self._keeper.candidate() is not None)
+            is_due = is_due and (self._retention is None or self._retention.candidate() is not None)
             if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
@@ -235,7 +235,7 @@ class Evaluator:
         anchors, is_final = [state.anchor for state in states], self._is_finished
         versions, digests = tuple(state.version for state in states), _digests(states)
         tokens, epoch = self._node.strategy.tokens_merged, self._node.state.epoch
-        candidate = self._keeper.candidate() if self._keeper else None
+        candidate = self._retention.candidate() if self._retention else None
         try:
             if averaged := self._average and await self._average.up_to(states):
                 anchors = [each.values for each in averaged]
@@ -259,8 +259,8 @@ class Evaluator:
             )
             if self._is_void(scored) or epoch != self._node.state.epoch:
                 return
-            if self._keeper and candidate:
-                self._keeper.offer(candidate, loss)
+            if self._retention and candidate:
+                self._retention.offer(candidate, loss)
             if self.best is None or loss < self.best.loss:
                 await self._keep_best(scored, anchors)
         except Expected as error:
@@ -288,14 +288,14 @@ class Evaluator:
                 with logging_store_errors():
                     best, anchors = await storage.disk.run(read_best, self._directory, sizes)
             if best:
-                measured = (await score(anchors, Wanted(is_urgent=self._is_finished))).merged
+                measured = (await score(anchors, ScoreOptions(is_urgent=self._is_finished))).merged
                 if not (measured and measured.precision == precision):
                     raise UserError("the precision of the scores has changed again")
                 is_finite = math.isfinite(measured.loss)
                 best = best.model_copy(update=measured._asdict()) if is_finite else None
             self._scores = self._scores.model_copy(update={"newest": None})
-            if self._keeper:
-                await self._keeper.keep_one_score(best)
+            if self._retention:
+                await self._retention.reset_scores(best)
             if best:
                 await self._keep_best(best, anchors)
             else:
@@ -310,7 +310,7 @@ class Evaluator:
             self._compared = _digests(states)
             self._lack_comparison(reason)
         else:
-            is_news = not (self.problem and isinstance(error, LacksRoom))
+            is_news = not (self.problem and isinstance(error, NotEnoughMemory))
             self._failed, self.problem = _digests(states), f"the evaluation failed: {reason}"
             if is_news:
                 logger.warning("%s; it is tried again later", self.problem)
@@ -333,7 +333,9 @@ class Evaluator:
     ) -> Findings | None:
         """Takes the base's score as well, while that is missing. Returns None if the run finishes
         first, so that the final model need not wait."""
-        wanted = Wanted(self._scores.base is None, is_final and bool(anchors), is_urgent=is_final)
+        wanted = ScoreOptions(
+            self._scores.base is None, is_final and bool(anchors), is_urgent=is_final
+        )
         scoring = asyncio.ensure_future(score(anchors, wanted))
         try:
             while not scoring.done() and (is_final or not self._is_finished):

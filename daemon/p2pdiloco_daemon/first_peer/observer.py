@@ -25,15 +25,15 @@ from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
-from p2pdiloco_daemon.first_peer.keeper import Keeper
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
+from p2pdiloco_daemon.first_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.first_peer.rewards import RunRewards
 from p2pdiloco_daemon.first_peer.scorer import Scorer
 from p2pdiloco_daemon.first_peer.scoring import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.learner.report import ShareReport
-from p2pdiloco_daemon.limits.resources import relief_to_follow
+from p2pdiloco_daemon.limits.resources import write_cache_to_follow
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.rl.user_code.contents import reward_names
@@ -102,16 +102,18 @@ class Observer:
         """The loss of the node that the command runs beside this peer, in words."""
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
-        self._keeper = None
+        self._retention = None
         if shell.node.state.config.by_invite:
-            self._keeper = Keeper(options.owner_files, shell.node.state, shell.storage)
+            self._retention = CheckpointRetention(
+                options.owner_files, shell.node.state, shell.storage
+            )
         self._evaluator = Evaluator(
             options.directory,
             shell.node,
             shell.storage,
             curves,
             node.average,
-            self._keeper,
+            self._retention,
             scored_on(options.signed.spec),
         )
         self._evaluator.problem = self.why_unscored
@@ -162,8 +164,8 @@ class Observer:
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network
             )
-        if self._keeper:
-            background["kept states"] = self._keeper.run(lambda: not self._evaluator.problem)
+        if self._retention:
+            background["kept states"] = self._retention.run(lambda: not self._evaluator.problem)
         learner = self._learner
         if self._rewards:
             background["rewards"] = self._rewards.run()
@@ -230,11 +232,11 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
     if peer.options.evaluates:
         unscored = why_unscored(signed.spec)
     no_room = None if unscored else await why_no_room(signed.spec, directory)
-    relief = await asyncio.to_thread(relief_to_follow, signed.spec, not (unscored or no_room))
+    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not (unscored or no_room))
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief))
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache))
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
         observer = await storage.disk.run(Observer, peer, node, curves, unscored)

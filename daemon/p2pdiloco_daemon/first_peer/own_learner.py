@@ -13,10 +13,10 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner.deadline import ScoreDeadline
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.lending import BEAT_S, READY, SOCKET_OWNER, Wish
+from p2pdiloco_daemon.learner.lending import BEAT_S, READY, SOCKET_OWNER, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -54,7 +54,7 @@ class OwnLearner:
         while True:
             self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
             if not concluded.is_set():
-                with suppress(OSError), await asyncio.to_thread(self._call, Wish.WATCH) as node:
+                with suppress(OSError), await asyncio.to_thread(self._call, Request.WATCH) as node:
                     while not concluded.is_set() and (beats := await loop.sock_recv(node, 4096)):
                         self.presence = Presence.READY if beats[-1:] == READY else Presence.EXPECTED
                         expected_until = loop.time() + RETURN_S
@@ -62,7 +62,7 @@ class OwnLearner:
                 self.presence = Presence.EXPECTED
             await asyncio.sleep(LOOK_S)
 
-    async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         """Like `scoring.examine`. The last score is tried again if the node has come or gone."""
         async with self._deadline.applied():
             if wanted.samples:
@@ -71,7 +71,7 @@ class OwnLearner:
                 await asyncio.sleep(2 * BEAT_S)
             return await self._examine(anchors, wanted)
 
-    async def _examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+    async def _examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
             await asyncio.sleep(LOOK_S)
         if self.presence is Presence.READY:
@@ -88,24 +88,26 @@ class OwnLearner:
                 await asyncio.wait((child,))
         raise ConnectionError("this machine's node has started, and needs the memory")
 
-    async def _in_learner(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
-        found = Findings((await self._ask(Wish.SCORE, anchors)).measured if anchors else None)
+    async def _in_learner(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        found = Findings((await self._ask(Request.SCORE, anchors)).measured if anchors else None)
         try:
             if wanted.base or wanted.samples:
                 base = await asyncio.to_thread(scoring.base_anchors, self._directory, self._spec)
             if wanted.base:
-                found = found._replace(base=(await self._ask(Wish.SCORE, base)).measured)
+                found = found._replace(base=(await self._ask(Request.SCORE, base)).measured)
             if wanted.samples:
-                both = [(await self._ask(Wish.ANSWERS, each)).answers for each in (base, anchors)]
+                both = [
+                    (await self._ask(Request.ANSWERS, each)).answers for each in (base, anchors)
+                ]
                 found = found._replace(samples=scoring.samples_of(*map(json.loads, both)))
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
 
-    async def _ask(self, wish: Wish, anchors: Sequence[Vector]) -> IncomingScored:
+    async def _ask(self, request: Request, anchors: Sequence[Vector]) -> IncomingScored:
         reader = MessageReader[IncomingScored | Refused]([IncomingScored, Refused])
         async with scoring.weights_file(self._directory, anchors) as weights:
-            with await asyncio.to_thread(self._call, wish, weights.fileno()) as node:
+            with await asyncio.to_thread(self._call, request, weights.fileno()) as node:
                 while data := await asyncio.get_running_loop().sock_recv(node, 1 << 16):
                     for reply in reader.feed(data):
                         if isinstance(reply, Refused):
@@ -113,14 +115,14 @@ class OwnLearner:
                         return reply
         raise ConnectionError("this machine's node ended during the score")
 
-    def _call(self, wish: Wish, *fds: int) -> socket.socket:
-        """Returns a connection on which the wish was sent. This blocks, but never for the node."""
+    def _call(self, request: Request, *fds: int) -> socket.socket:
+        """Returns a connection on which the request was sent. It never waits for the node."""
         for path in sockets_of(self._node_directory / SOCKET_OWNER) if self._node_directory else ():
             node = socket.socket(socket.AF_UNIX)
             try:
                 node.setblocking(False)
                 node.connect(str(path))
-                socket.send_fds(node, [wish.value], fds)
+                socket.send_fds(node, [request.value], fds)
                 return node
             except OSError:  # a killed node has left its socket
                 node.close()

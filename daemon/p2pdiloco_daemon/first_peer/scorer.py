@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 
-Examine = Callable[[Sequence[Vector], Wanted], Coroutine[None, None, Findings]]
+Examine = Callable[[Sequence[Vector], ScoreOptions], Coroutine[None, None, Findings]]
 
 
 class Scorer:
@@ -22,11 +22,11 @@ class Scorer:
     async def measure(self, anchors: Sequence[Vector]) -> Measured | None:
         """Scores the anchors at once if there is room, for a check of lone work."""
         try:
-            return (await self.examine(anchors, Wanted(is_urgent=True))).merged
-        except LacksRoom:
+            return (await self.examine(anchors, ScoreOptions(is_urgent=True))).merged
+        except NotEnoughMemory:
             return None
 
-    async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         """Work that has to give way is repeated as urgent, so that it does so only once."""
         if not (wanted.is_urgent or self._turn.locked()):
             if (findings := await self._unless_displaced(anchors, wanted)) is not None:
@@ -36,7 +36,9 @@ class Scorer:
         async with self._turn:
             return await self._examine(anchors, wanted._replace(is_urgent=True))
 
-    async def _unless_displaced(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings | None:
+    async def _unless_displaced(
+        self, anchors: Sequence[Vector], wanted: ScoreOptions
+    ) -> Findings | None:
         async with self._turn:
             work = self._background = asyncio.create_task(self._examine(anchors, wanted))
             try:

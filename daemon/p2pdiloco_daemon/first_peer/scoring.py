@@ -48,11 +48,11 @@ HELD_OUT_TASKS = 64
 """Of an rl run, always with the same noise. They give a reward of 0 or 1 to within 0.06."""
 
 
-class LacksRoom(UserError):
+class NotEnoughMemory(UserError):
     """This machine has no room for the scorer now."""
 
 
-class Wanted(NamedTuple):
+class ScoreOptions(NamedTuple):
     """What a scorer does, beside scoring the anchors that it is given."""
 
     base: bool = False
@@ -70,7 +70,7 @@ class Findings(NamedTuple):
 
 class ScoreRequest(NamedTuple):
     directory: Path
-    wanted: Wanted
+    wanted: ScoreOptions
     has_anchors: bool = False
     """They come on the child's stdin."""
     is_dry: bool = False
@@ -95,14 +95,18 @@ async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
     if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
-        request = ScoreRequest(directory, Wanted(is_urgent=True), is_dry=True)
+        request = ScoreRequest(directory, ScoreOptions(is_urgent=True), is_dry=True)
         return (await call_in_child(SCORE, request, DRY_TIMEOUTS)).problem
     except (UserError, ChildFailed) as error:
         return str(error)
 
 
 async def examine(
-    spec: RunSpec, directory: Path, anchors: Sequence[Vector], wanted: Wanted, threads: int = 1
+    spec: RunSpec,
+    directory: Path,
+    anchors: Sequence[Vector],
+    wanted: ScoreOptions,
+    threads: int = 1,
 ) -> Findings:
     """Scores the anchors, if there are any, and then does what else is wanted. A loss may be NaN.
     Raises UserError or OSError, unless the child has found something before it failed. The caller
@@ -122,7 +126,7 @@ async def examine(
             raise UserError(str(error)) from error
         return found[-1]._replace(problem=str(error))
     if findings.problem:
-        raise LacksRoom(findings.problem)
+        raise NotEnoughMemory(findings.problem)
     return findings
 
 

@@ -18,7 +18,7 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
-from p2pdiloco_daemon.learner.listener import Opening, ScriptListener
+from p2pdiloco_daemon.learner.listener import LearnerSlot, ScriptListener
 from p2pdiloco_daemon.learner.messages import Advise, Command, Limit, LoopEnded, Message, Stop
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
@@ -104,11 +104,11 @@ class AttachedLearner(Learner):
 
     async def keep_alive(self) -> None:
         self._on_event(Detached("no script has attached yet", is_first=True))
-        self._listener.opening = Opening(self._memory_fd, self._has_model, self._serve)
+        self._listener.slot = LearnerSlot(self._memory_fd, self._has_model, self._serve)
         await self._stopping.wait()
 
     async def stop(self) -> None:
-        self._listener.opening = None
+        self._listener.slot = None
         self._stopping.set()
         if self._script:
             self._script.writer.transport.abort()

@@ -1,6 +1,6 @@
 """Lends a node's learner to a first peer on the same machine, which then loads no model.
 
-The socket is in the node's directory, and only its user can connect. A caller sends one `Wish`.
+The socket is in the node's directory, and only its user can connect. A caller sends one `Request`.
 Weights come with it, as the descriptor of a file of float32 values.
 """
 
@@ -25,11 +25,11 @@ from p2pdiloco_daemon.system.processes.shared_memory import Vector
 SOCKET_OWNER = "scores"
 READY, STARTING = b"1", b"0"
 BEAT_S = 0.5
-WISH_S = 5.0
-"""A caller sends its wish at once."""
+REQUEST_S = 5.0
+"""A caller sends its request at once."""
 
 
-class Wish(bytes, Enum):
+class Request(bytes, Enum):
     WATCH = b"w"
     """Answered by `READY` or `STARTING` in every beat, until the caller hangs up."""
     SCORE = b"s"
@@ -52,21 +52,21 @@ class Lender:
     async def _serve(self, connection: socket.socket) -> None:
         send = asyncio.get_running_loop().sock_sendall
         with connection, suppress(OSError):  # the caller has left
-            connection.settimeout(WISH_S)
-            wish, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, 1, 1)
+            connection.settimeout(REQUEST_S)
+            request, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, 1, 1)
             connection.setblocking(False)
             for fd in fds:
-                await send(connection, await self._reply(wish, fd))
-            while wish == Wish.WATCH:
+                await send(connection, await self._reply(request, fd))
+            while request == Request.WATCH:
                 await send(connection, READY if self.learner and self.learner.is_up else STARTING)
                 await asyncio.sleep(BEAT_S)
 
-    async def _reply(self, wish: bytes, fd: int) -> bytes:
+    async def _reply(self, request: bytes, fd: int) -> bytes:
         try:
             if self.learner is None:
                 raise P2PDilocoError("the learner is not running")
             anchors = mapped_anchors(fd, self.learner.sizes)
-            return pack(await self.learner.examine(anchors, Wish(wish) is Wish.ANSWERS))
+            return pack(await self.learner.examine(anchors, Request(request) is Request.ANSWERS))
         except (P2PDilocoError, ValueError) as error:
             return pack(Refused(str(error)))
         finally:

@@ -30,7 +30,7 @@ LEAVING_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class LearnerSlot:
     """A free slot for a learner. `serve` returns when the connected script has left it."""
 
     memory_fd: int
@@ -39,10 +39,10 @@ class Opening:
 
 
 class ScriptListener:
-    """Tells a script what the node is `doing` until there is an `opening` with a model."""
+    """Tells a script what the node is `doing` until there is a `slot` with a model."""
 
     def __init__(self, doing: Callable[[], str], page_url: str) -> None:
-        self.opening: Opening | None = None
+        self.slot: LearnerSlot | None = None
         self._doing = doing
         self._welcome = pack(Welcome(version("p2pdiloco"), page_url))
 
@@ -62,21 +62,21 @@ class ScriptListener:
     async def _serve(self, connection: socket.socket) -> None:
         with connection:
             try:
-                opening = await self._wait_for_model(connection)
-                socket.send_fds(connection, [self._welcome], [opening.memory_fd])
+                slot = await self._wait_for_model(connection)
+                socket.send_fds(connection, [self._welcome], [slot.memory_fd])
             except OSError:  # it has left, or reads nothing
                 return
-            await opening.serve(connection)
+            await slot.serve(connection)
 
-    async def _wait_for_model(self, connection: socket.socket) -> Opening:
+    async def _wait_for_model(self, connection: socket.socket) -> LearnerSlot:
         told = None
-        while not (self.opening and self.opening.has_model()):
+        while not (self.slot and self.slot.has_model()):
             if select.select([connection], [], [], 0)[0]:  # a waiting script says nothing
                 raise ConnectionAbortedError
             if (reason := self._doing()) != told:
                 connection.sendall(pack(Waiting(told := reason)))
             await asyncio.sleep(LOOK_S)
-        return self.opening
+        return self.slot
 
 
 def listening_for_scripts(

@@ -109,7 +109,7 @@ class MemoryEstimate:
 
 
 @dataclass(frozen=True, slots=True)
-class DiskRelief:
+class WriteCache:
     """What a node holds in memory to spare its disk, beyond its `MemoryEstimate`."""
 
     holds_states: bool
@@ -119,13 +119,13 @@ class DiskRelief:
     num_bytes: int
 
 
-def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> DiskRelief:
+def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache:
     """Chooses the most that fits. Scratch files go first, since they write most by far."""
     usable = USABLE_SHARE * spare_bytes
     states = sum(num_bytes for num_bytes in _buffers(spec) if _is_paged(spec, num_bytes))
-    if (everything := states + _put_off_bytes(spec)) <= usable:
-        return DiskRelief(True, True, everything)
-    return DiskRelief(True, False, states) if states <= usable else DiskRelief(False, False, 0)
+    if (everything := states + _deferred_bytes(spec)) <= usable:
+        return WriteCache(True, True, everything)
+    return WriteCache(True, False, states) if states <= usable else WriteCache(False, False, 0)
 
 
 def save_period_s(spec: RunSpec, write_limit: int | None = None) -> float:
@@ -147,7 +147,7 @@ def scratch_bytes(spec: RunSpec) -> int:
     return sum(num_bytes for num_bytes in buffers if _is_paged(spec, num_bytes))
 
 
-def _put_off_bytes(spec: RunSpec) -> int:
+def _deferred_bytes(spec: RunSpec) -> int:
     num_values = sum(fragment.size for fragment in fragments_of(spec))
     state, payload = num_values * _state_width(spec), _payload_bytes(spec, num_values)
     merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
@@ -215,7 +215,7 @@ def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
 
 def daemon_bytes(spec: RunSpec) -> int:
     """The peak of the host memory that grows with the model, beside `learner_bytes`. It is the
-    least that a node needs: a `DiskRelief` takes only what is free beyond it."""
+    least that a node needs: a `WriteCache` takes only what is free beyond it."""
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0

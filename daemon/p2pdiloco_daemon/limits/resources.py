@@ -30,8 +30,8 @@ from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
     MOMENTS_BYTES_PER_PARAMETER,
     VECTOR_BYTES_PER_PARAMETER,
-    DiskRelief,
     MemoryEstimate,
+    WriteCache,
     daemon_bytes,
     disk_bytes,
     disk_relief,
@@ -94,9 +94,9 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
         logger.info("%s", figures)
 
 
-def relief_to_join(
+def write_cache_to_join(
     spec: RunSpec, options: NodeOptions, limit_bytes: int | None, threads: int = 1
-) -> DiskRelief:
+) -> WriteCache:
     """Takes what is free and within the limit. A learner on the CPU keeps room for its fastest fit,
     and any other for the moments that it saves. Blocks."""
     assert spec.genesis
@@ -108,27 +108,27 @@ def relief_to_join(
         room = MOMENTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     free = free_host_bytes() + DAEMON_FIXED_BYTES
     allowed = free if limit_bytes is None else min(free, limit_bytes)
-    return _relief(spec, max(0, allowed - needs.host_bytes - room))
+    return _write_cache(spec, max(0, allowed - needs.host_bytes - room))
 
 
-def relief_to_follow(spec: RunSpec, scores: bool) -> DiskRelief:
+def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
     """Leaves room for the scorer, and for a model that is scored, its copy and the best. Blocks."""
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     scoring = scorer_bytes(spec) + 3 * weights if scores else 0
-    return _relief(spec, max(0, free_host_bytes() - daemon_bytes(spec) - scoring))
+    return _write_cache(spec, max(0, free_host_bytes() - daemon_bytes(spec) - scoring))
 
 
-def _relief(spec: RunSpec, spare_bytes: int) -> DiskRelief:
-    relief = disk_relief(spec, spare_bytes)
-    if not relief.keeps_budget:
+def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
+    cache = disk_relief(spec, spare_bytes)
+    if not cache.keeps_budget:
         logger.warning(
             "memory is short, so every merge is written to the disk%s, which may take far more "
             "than the write budget; %s more of free memory would avoid that",
-            "" if relief.holds_states else f" with {decimal(scratch_bytes(spec))} of scratch files",
+            "" if cache.holds_states else f" with {decimal(scratch_bytes(spec))} of scratch files",
             decimal(round(disk_relief(spec).num_bytes / USABLE_SHARE - spare_bytes)),
         )
-    return relief
+    return cache
 
 
 def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:

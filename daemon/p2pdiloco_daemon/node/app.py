@@ -28,13 +28,13 @@ from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.limits.awake import keeping_awake
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.estimates import DiskRelief
+from p2pdiloco_daemon.limits.estimates import WriteCache
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.resources import (
     memory_to_admit,
     memory_to_join,
-    relief_to_join,
     require_resources_to_join,
+    write_cache_to_join,
 )
 from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -85,7 +85,7 @@ class RunContext:
     rl: RlService | None
     """Only in a run that learns from rollouts."""
     provisioner: Provisioner
-    relief: DiskRelief
+    cache: WriteCache
 
 
 async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
@@ -150,12 +150,14 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     control, options = context.control, context.options
     context.status.idle_gpus = options.idle_gpus
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
-    relief = await asyncio.to_thread(relief_to_join, signed.spec, options, limit, control.threads)
+    cache = await asyncio.to_thread(
+        write_cache_to_join, signed.spec, options, limit, control.threads
+    )
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(keeping_awake("Training a model", context.status.has_work))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory, writes = context.node_dir.directory, control.limits.write_bytes_per_day
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief, writes))
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         provisioner = await _until_stopped(_provision(context, signed.spec, storage), context.stop)
         if provisioner is None:
             return
@@ -168,7 +170,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
             rl_task = stack.enter_context(open_rl_task(signed.spec, files))
             rl = RlService(signed, shell, context.traffic, files, rl_task)
             report.shares.names = await asyncio.to_thread(reward_names, files.task)
-        run = RunContext(signed, node, storage, shell, report, rl, provisioner, relief)
+        run = RunContext(signed, node, storage, shell, report, rl, provisioner, cache)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
         node.reporter.learner, node.reporter.dispatched = report, rl.status if rl else None
@@ -352,7 +354,7 @@ def _budget(context: NodeContext, run: RunContext) -> int:
     """Returns the host memory that the node's limit leaves for learner and rollout worker."""
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
-    taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.relief.num_bytes
+    taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
     left = max(0, limit - taken)
     return 0 if context.control.state.use_min_memory else left
 

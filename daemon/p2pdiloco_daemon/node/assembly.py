@@ -24,7 +24,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.limits.estimates import DiskRelief, save_period_s
+from p2pdiloco_daemon.limits.estimates import WriteCache, save_period_s
 from p2pdiloco_daemon.node.reporter import Reporter
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
@@ -120,18 +120,18 @@ def open_storage(
     spec: RunSpec,
     directory: Path,
     worker: ThreadPoolExecutor,
-    relief: DiskRelief,
+    cache: WriteCache,
     write_limit: int | None = None,
 ) -> Iterator[NodeStorage]:
     """Opens the store of a directory that the caller has locked, and flushes it at the end."""
-    fragments, is_short = fragments_of(spec), not relief.holds_states
+    fragments, is_short = fragments_of(spec), not cache.holds_states
     with (
         ThreadPoolExecutor(1, "disk") as disk,
         Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
     ):
         replica = replica_of(spec, fragments)
         storage = NodeStorage(
-            replica, store, worker, disk, keeps_budget=relief.keeps_budget, write_limit=write_limit
+            replica, store, worker, disk, keeps_budget=cache.keeps_budget, write_limit=write_limit
         )
         try:
             yield storage

@@ -10,7 +10,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.limits.resources import relief_to_follow
+from p2pdiloco_daemon.limits.resources import write_cache_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.node.handover import InheritedFds
@@ -43,11 +43,11 @@ async def run_delivery(options: NodeOptions, inherited: InheritedFds, control: C
 
 async def _serve(context: NodeContext, goes_on: asyncio.Event) -> None:
     signed = await find_spec(context)
-    relief = await asyncio.to_thread(relief_to_follow, signed.spec, False)
+    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory, writes = context.node_dir.directory, context.control.limits.write_bytes_per_day
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, relief, writes))
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
         work = partial(_on_the_network, context, signed, node)

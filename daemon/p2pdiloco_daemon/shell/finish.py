@@ -38,15 +38,15 @@ async def leave_when_finished(
     while True:
         await final_model_saved(shell)
         await asyncio.sleep(LAST_LOOK_S)
-        is_owed = await _is_owed(shell)
+        is_undelivered = await _is_undelivered(shell)
         if shell.finished.is_set():
             break
-    await shell.storage.disk.run(_note_debt, shell.storage.store.directory, is_owed)
+    await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, is_undelivered)
     node, command = shell.node, export_command(shell.storage.store.directory)
     tokens, how = node.strategy.tokens_merged, node.ending.explanation
     lines = [
         f"the run is finished after {tokens:,} {unit}s; {how}",
-        *([_owner_lacks_it(shell.storage.store.directory)] if is_owed and leave else ()),
+        *([_owner_lacks_it(shell.storage.store.directory)] if is_undelivered and leave else ()),
         f"export the final model: {command}",
         *(() if leave else ["this node serves it until you press Ctrl-C"]),
     ]
@@ -54,7 +54,7 @@ async def leave_when_finished(
         say("\n".join(lines))
     if leave:
         leave()
-    elif is_owed:
+    elif is_undelivered:
         shell.start(deliver(shell), "delivery")
 
 
@@ -64,13 +64,13 @@ async def deliver(shell: NodeShell) -> None:
     state = shell.node.state
     while True:
         await asyncio.sleep(ASK_S)
-        if not state.is_ending or (shell.finished.is_set() and not await _is_owed(shell)):
+        if not state.is_ending or (shell.finished.is_set() and not await _is_undelivered(shell)):
             break
     if state.is_ending:
         await final_model_saved(shell)
         has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
         shell.tell(f"the owner's first peer {has}")
-    await shell.storage.disk.run(_note_debt, shell.storage.store.directory, False)
+    await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
 
 
 async def final_model_saved(shell: NodeShell) -> None:
@@ -98,7 +98,7 @@ async def final_model_saved(shell: NodeShell) -> None:
                 storage.load(state, tuple(chain.records), following=(), before=None)
 
 
-async def _is_owed(shell: NodeShell) -> bool:
+async def _is_undelivered(shell: NodeShell) -> bool:
     """Whether the first peer lacks the final model, and would take it for all that we know."""
     state = shell.node.state
     if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
@@ -125,9 +125,9 @@ def _owner_lacks_it(directory: Path) -> str:
     )
 
 
-def _note_debt(directory: Path, is_owed: bool) -> None:
+def _mark_undelivered(directory: Path, is_undelivered: bool) -> None:
     with logging_store_errors(), disk_access(path := directory / UNDELIVERED_FILE):
-        if is_owed:
+        if is_undelivered:
             path.touch()
         else:
             path.unlink(missing_ok=True)

@@ -126,7 +126,7 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
     """Saves the ledger and deferred writes, and measures the disk, every few seconds."""
     while True:
         await asyncio.sleep(SAVE_PERIOD_S)
-        if storage.ledger_allowance.allows():
+        if storage.ledger_bucket.allows():
             shell.save()
         storage.disk.save_deferred()
         await storage.answer_save_request()

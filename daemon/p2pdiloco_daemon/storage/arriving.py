@@ -20,14 +20,14 @@ wait for two dozen chunks, 40 s at 5 Mbit/s, and the fragments that are held wou
 
 
 @dataclass(frozen=True, slots=True)
-class Arriving:
+class PartialDownload:
     """A state that is being fetched, or was when the donors failed or this node died."""
 
     part: PartInfo
     body: Download
 
 
-class Arrivals:
+class PartialDownloads:
     """Tracks one partial download per fragment, and saves its chunks as they arrive."""
 
     def __init__(
@@ -37,7 +37,7 @@ class Arrivals:
         self._disk = disk
         self._scratch = scratch
         self._worker = worker
-        self._arriving: dict[int, Arriving] = {}
+        self._arriving: dict[int, PartialDownload] = {}
         self._slots = asyncio.Semaphore(STATE_CHUNKS_IN_FLIGHT_MAX)
         self._donor_slots = DonorSlots()
 
@@ -54,7 +54,7 @@ class Arrivals:
             wanted = memoryview(body.data)[: body.num_bytes_wanted]
             found = await self._disk.run(self._open, fragment, part, wanted)
             body.add_kept(found)
-        self._arriving[fragment] = Arriving(part, body)
+        self._arriving[fragment] = PartialDownload(part, body)
         return body
 
     def drop(self, fragment: int) -> None:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco_daemon.storage.write_budget import Allowance, Clock
+from p2pdiloco_daemon.storage.write_budget import Clock, TokenBucket
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,12 +35,12 @@ class DiskQueue:
         self, disk: ThreadPoolExecutor, keeps_budget: bool, write_limit: int | None, clock: Clock
     ) -> None:
         self.keeps_budget, self.write_limit = keeps_budget, write_limit
-        self.allowance = partial(Allowance, clock=clock, limit=write_limit)
+        self.bucket = partial(TokenBucket, clock=clock, limit=write_limit)
         """Makes the token bucket for a share of this node's budget."""
         self.deferred_writes: dict[str, Callable[[], None]] = {}
         """The newest write of each item that is over budget."""
         self.saved_at: float | None = None
-        self._budgets: dict[str, tuple[Allowance, int]] = {}
+        self._budgets: dict[str, tuple[TokenBucket, int]] = {}
         self._disk = disk
         self._num_waiting = 0
         self._is_slow = False
@@ -79,13 +79,13 @@ class DiskQueue:
 
     def set_budget(self, what: str, share: float, num_bytes: int) -> None:
         """Gives an item a share of the write budget. Each write of it costs `num_bytes`."""
-        self._budgets[what] = self.allowance(share, num_bytes), num_bytes
+        self._budgets[what] = self.bucket(share, num_bytes), num_bytes
 
     def try_spend(self, what: str, is_forced: bool = False) -> bool:
         """Returns whether an item may be written now, and if so charges its budget."""
-        allowance, num_bytes = self._budgets[what]
-        if is_allowed := is_forced or allowance.allows(num_bytes):
-            allowance.spend(num_bytes)
+        bucket, num_bytes = self._budgets[what]
+        if is_allowed := is_forced or bucket.allows(num_bytes):
+            bucket.spend(num_bytes)
         return is_allowed
 
     def save_deferred(self, ignores_budget: bool = False) -> None:

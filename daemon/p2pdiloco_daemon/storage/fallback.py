@@ -73,7 +73,7 @@ class Fallback:
         """Ends the pin. If the disk has refused a rollback, the log still has the void lineage, and
         the fallback takes its place. Raises StoreError."""
         self._kept, self._records, self._unwritten = None, {}, {}
-        self._store.end_fallback(restored=self._log.unswitched)
+        self._store.end_fallback(restored=self._log.rolled_back)
 
     def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
         """Returns the records and snapshots, as a donor would offer them."""

@@ -34,7 +34,7 @@ from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
-from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, Allowance
+from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, TokenBucket
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
 """Merges between snapshots. Each divides the next, so donors agree while payload sizes vary."""
@@ -60,7 +60,7 @@ Checkpoint = Sequence[FragmentCheckpoint]
 
 
 @dataclass(frozen=True, slots=True)
-class Adopting:
+class PendingSwitch:
     """A new lineage that does not yet outweigh the one on disk. Until it does, the log stays
     unchanged, because a crash would otherwise lose both."""
 
@@ -69,10 +69,10 @@ class Adopting:
 
 
 @dataclass(slots=True)
-class Unwritten:
+class DeferredLog:
     """The part of a fragment's log that waits in memory. It reaches back two snapshot periods."""
 
-    allowance: Allowance
+    bucket: TokenBucket
     merges: dict[int, tuple[Record, Buffer]] = field(default_factory=dict)
     snapshots: dict[int, tuple[FragmentState, bytes | None]] = field(default_factory=dict)
     newest: tuple[FragmentState, bytes | None] | None = None
@@ -103,31 +103,31 @@ class LineageLog:
         self._store = store
         self._depth = ROLLBACK_MAX if replica.is_robust else 0
         self._keeps_budget = disk.keeps_budget
-        self._adopting: dict[int, Adopting] = {}
-        self._void: set[int] = set()
+        self._switches: dict[int, PendingSwitch] = {}
+        self._rolled_back: set[int] = set()
         self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
         self._missed: list[dict[int, bytes]] = [{} for _ in self._sizes]
         """Records of merges that were not written."""
         shares = [size + SHARE_FLOOR_BYTES for size in self._sizes]
-        self._unwritten = [  # the largest write is a snapshot and an average
-            Unwritten(disk.allowance(LINEAGE_SHARE * share / sum(shares), 2 * size))
+        self._deferred = [  # the largest write is a snapshot and an average
+            DeferredLog(disk.bucket(LINEAGE_SHARE * share / sum(shares), 2 * size))
             for size, share in zip(self._sizes, shares, strict=True)
         ]
 
     @property
     def num_unsaved(self) -> int:
         """The merges that a crash would take from this node. Any thread may ask."""
-        behind = ((each.newest, each.saved_version) for each in self._unwritten)
+        behind = ((each.newest, each.saved_version) for each in self._deferred)
         return sum(newest[0].version - saved for newest, saved in behind if newest)
 
     @property
-    def has_put_off(self) -> bool:
-        return any(each.newest or each.average for each in self._unwritten)
+    def has_deferred_writes(self) -> bool:
+        return any(each.newest or each.average for each in self._deferred)
 
     @property
-    def unswitched(self) -> list[int]:
+    def rolled_back(self) -> list[int]:
         """The fragments whose log on disk has a lineage that was rolled back."""
-        return sorted(self._void)
+        return sorted(self._rolled_back)
 
     def begin(
         self,
@@ -139,20 +139,20 @@ class LineageLog:
         """Switches to the lineage of `NodeStorage.load` once it outweighs the one on disk."""
         p, records = state.fragment, {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else Weight()
-        if before and (adopting := self._adopting.get(p)):
-            before = max(before, adopting.before)
+        if before and (switch := self._switches.get(p)):
+            before = max(before, switch.before)
         if before is None or weight > before:
             self._restart(state, records, following)
         else:
-            self._adopting[p] = Adopting(before, records)
+            self._switches[p] = PendingSwitch(before, records)
 
     def roll_back(
         self, state: FragmentState, vouching: Sequence[Record], following: Sequence[Record]
     ) -> None:
         """Switches to a lighter lineage at once. If the disk refuses, each merge tries again."""
         records = {record.version: record for record in vouching}
-        self._adopting[state.fragment] = Adopting(Weight(), records)
-        self._void.add(state.fragment)
+        self._switches[state.fragment] = PendingSwitch(Weight(), records)
+        self._rolled_back.add(state.fragment)
         self._restart(state, records, following)
 
     def extend(
@@ -160,26 +160,26 @@ class LineageLog:
     ) -> None:
         """Logs the merge that led to `state`. A lease outlasts what memory holds, so under one all
         merges are written, beside the budget."""
-        p, unwritten = state.fragment, self._unwritten[state.fragment]
-        if adopting := self._adopting.get(p):
-            adopting.records[record.version] = record
-            if record.weight > adopting.before:
-                self._restart(state, adopting.records, ())
+        p, deferred = state.fragment, self._deferred[state.fragment]
+        if switch := self._switches.get(p):
+            switch.records[record.version] = record
+            if record.weight > switch.before:
+                self._restart(state, switch.records, ())
             return
-        unwritten.merges.pop(record.version, None)
-        if unwritten.newest is None and self._allows(p, len(payload)):
+        deferred.merges.pop(record.version, None)
+        if deferred.newest is None and self._allows(p, len(payload)):
             with self._spending(p):
                 self._save_merge(record, payload)
             return
-        unwritten.merges[record.version] = record, payload
-        unwritten.fall_behind(state, record.pack(), record.version - 1)
+        deferred.merges[record.version] = record, payload
+        deferred.fall_behind(state, record.pack(), record.version - 1)
         self._miss(record)
-        for version in sorted(unwritten.merges) if is_leased else ():
-            self._save_merge(*unwritten.merges[version])
-            del unwritten.merges[version]
+        for version in sorted(deferred.merges) if is_leased else ():
+            self._save_merge(*deferred.merges[version])
+            del deferred.merges[version]
 
     def _allows(self, fragment: int, num_bytes: int) -> bool:
-        return not self._keeps_budget or self._unwritten[fragment].allowance.allows(num_bytes)
+        return not self._keeps_budget or self._deferred[fragment].bucket.allows(num_bytes)
 
     @contextmanager
     def _spending(self, fragment: int) -> Iterator[None]:
@@ -189,7 +189,7 @@ class LineageLog:
 
     def charge(self, fragment: int, num_bytes: int) -> None:
         """Takes a write from the fragment's budget. If it was not earned, later ones wait."""
-        self._unwritten[fragment].allowance.spend(num_bytes)
+        self._deferred[fragment].bucket.spend(num_bytes)
 
     def _save_merge(self, record: Record, payload: Buffer) -> None:
         try:
@@ -209,27 +209,27 @@ class LineageLog:
         earlier = {version: record.pack() for version, record in records.items()}
         made = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
-        missed, held = self._missed[state.fragment], self._unwritten[state.fragment]
+        missed, held = self._missed[state.fragment], self._deferred[state.fragment]
         known = earlier | wanted
         held.merges = {v: m for v, m in held.merges.items() if known.get(v) == m[0].pack()}
         held.snapshots = {v: s for v, s in held.snapshots.items() if earlier.get(v, b"") == s[1]}
         held.newest, held.shared_version = None, 0
         self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
         missed.clear()
-        self._adopting.pop(state.fragment, None)
-        self._void.discard(state.fragment)
+        self._switches.pop(state.fragment, None)
+        self._rolled_back.discard(state.fragment)
 
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None
     ) -> None:
         """Saves a snapshot if one is due and the budget allows it. For `leased`, see
         `Store.save_snapshot`; `period` is the `snapshot_period` of a sparse merge."""
-        p, version, unwritten = state.fragment, state.version, self._unwritten[state.fragment]
-        if p in self._adopting:
+        p, version, deferred = state.fragment, state.version, self._deferred[state.fragment]
+        if p in self._switches:
             return
         every, num_kept = period or self._store.snapshot_every, PERIODS_PER_STATE * (period or 0)
         if is_shared := version % max(every, self._depth) == 0:
-            unwritten.begin_period(version)
+            deferred.begin_period(version)
         if not self._store.wants_snapshot(p, version, period):
             return
         if self._allows_snapshot(p):
@@ -238,34 +238,34 @@ class LineageLog:
             self._save_average(p)
             return
         if is_shared:
-            unwritten.snapshots[version] = state, record
+            deferred.snapshots[version] = state, record
         since = version - max((each.version for each in self._store.snapshots(p)), default=0)
         if leased and since >= LOG_MERGES_MAX:  # only a snapshot prunes the log
             self._save_newest(state, record, leased, num_kept)
         elif since >= PERIODS_PER_STATE * every:  # bounds the replay at a restart
-            unwritten.fall_behind(state, record, version)
+            deferred.fall_behind(state, record, version)
 
     def snapshot_own(self, state: FragmentState, leased: Sequence[int]) -> None:
         """Saves a state that has no record, if the budget allows it."""
-        unwritten = self._unwritten[state.fragment]
-        unwritten.begin_period(state.version)
+        deferred = self._deferred[state.fragment]
+        deferred.begin_period(state.version)
         if self._allows_snapshot(state.fragment):
             with self._spending(state.fragment):
                 self._save_newest(state, None, leased)
             self._save_average(state.fragment)
         else:
-            unwritten.snapshots[state.version] = state, None
-            unwritten.fall_behind(state, None, state.version - 1)
+            deferred.snapshots[state.version] = state, None
+            deferred.fall_behind(state, None, state.version - 1)
 
     def _allows_snapshot(self, fragment: int) -> bool:
-        average = self._unwritten[fragment].average
+        average = self._deferred[fragment].average
         return self._allows(fragment, self._sizes[fragment] + (average[0] if average else 0))
 
     def _save_newest(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int = 0
     ) -> None:
         self._save_snapshot(state, record, leased, num_kept)
-        self._unwritten[state.fragment].newest = None
+        self._deferred[state.fragment].newest = None
 
     def _save_snapshot(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int
@@ -274,27 +274,27 @@ class LineageLog:
         depth = self._depth if record else 0
         self._store.save_snapshot(state, record, leased, missed, num_kept, depth)
         missed.clear()
-        self._unwritten[state.fragment].snapshots.pop(state.version, None)
+        self._deferred[state.fragment].snapshots.pop(state.version, None)
 
     def keep_average(self, fragment: int, num_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write` now or with the next snapshot: an export cannot use an average that is
         ahead of the disk. A later call replaces one that waits."""
-        self._unwritten[fragment].average = num_bytes, write
-        if self._unwritten[fragment].newest is None and self._allows(fragment, num_bytes):
+        self._deferred[fragment].average = num_bytes, write
+        if self._deferred[fragment].newest is None and self._allows(fragment, num_bytes):
             self._save_average(fragment)
 
     def _save_average(self, fragment: int) -> None:
-        unwritten = self._unwritten[fragment]
-        if average := unwritten.average:
-            unwritten.average = None
+        deferred = self._deferred[fragment]
+        if average := deferred.average:
+            deferred.average = None
             num_bytes, write = average
             write()
-            unwritten.allowance.spend(num_bytes)
+            deferred.bucket.spend(num_bytes)
 
     def flush(self, fragment: int, leased: Sequence[int]) -> None:
         """Brings the disk up to date, beside the budget."""
-        if fragment not in self._adopting:
-            if newest := self._unwritten[fragment].newest:
+        if fragment not in self._switches:
+            if newest := self._deferred[fragment].newest:
                 self._save_newest(*newest, leased)
             self._save_average(fragment)
 
@@ -302,18 +302,18 @@ class LineageLog:
 
     def snapshots(self, fragment: int) -> list[SnapshotInfo]:
         """Lists the snapshots on disk and in memory, newest first."""
-        held = self._unwritten[fragment].snapshots.values()
+        held = self._deferred[fragment].snapshots.values()
         found = {each.version: each for each in self._store.snapshots(fragment)}
         found |= {state.version: SnapshotInfo(state.version, state.digest) for state, _ in held}
         return [found[version] for version in sorted(found, reverse=True)]
 
     def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
-        held = self._unwritten[fragment].merges.get(version)
+        held = self._deferred[fragment].merges.get(version)
         return held[1] if held and held[0].payload_digest == digest else None
 
     def held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """Returns a snapshot in memory. One that is damaged is dropped, with a warning."""
-        snapshots = self._unwritten[fragment].snapshots
+        snapshots = self._deferred[fragment].snapshots
         if version not in snapshots or (state := snapshots[version][0]).digest != digest:
             return None
         try:
@@ -328,9 +328,9 @@ class LineageLog:
         self, fragment: int, version: int, digest: str, leased: Sequence[int]
     ) -> FilePart | None:
         """Locates a snapshot for a reader. One in memory is written first, beside the budget."""
-        if fragment not in self._adopting and self.held_state(fragment, version, digest):
+        if fragment not in self._switches and self.held_state(fragment, version, digest):
             with logging_store_errors():
-                held = self._unwritten[fragment].snapshots[version]
+                held = self._deferred[fragment].snapshots[version]
                 self._save_snapshot(*held, leased, 0)
         return self._store.state_part(fragment, version, digest)
 

@@ -41,7 +41,7 @@ from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, Weight
 from p2pdiloco_bootstrap.libp2p.serving import Body
-from p2pdiloco_daemon.storage.arriving import Arrivals
+from p2pdiloco_daemon.storage.arriving import PartialDownloads
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
@@ -50,7 +50,7 @@ from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, replay, snapshot_period
 from p2pdiloco_daemon.storage.rounds import (
     Merge,
-    OurRound,
+    OpenRound,
     Prepared,
     Pulled,
     make_aggregate,
@@ -115,15 +115,15 @@ class NodeStorage:
         self._num_computing = 0
         self.num_computed = 0
         self.disk = DiskQueue(disk, keeps_budget, write_limit, clock)
-        self.arrivals = Arrivals(store.parts, self.disk, store.scratch, worker)
+        self.arrivals = PartialDownloads(store.parts, self.disk, store.scratch, worker)
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
         self.log = LineageLog(store, replica, self.disk)
         self.fallback = Fallback(store, self.log, num)
-        self.ledger_allowance = self.disk.allowance(LEDGER_SHARE, 0)
+        self.ledger_bucket = self.disk.bucket(LEDGER_SHARE, 0)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
-        self._rounds: dict[RoundId, OurRound] = {}
+        self._rounds: dict[RoundId, OpenRound] = {}
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._read_at: list[dict[int, float]] = [{} for _ in range(num)]
         """Version -> when a reader that is behind last asked for it."""
@@ -200,9 +200,9 @@ class NodeStorage:
 
     def open_round(self, round_id: RoundId) -> None:
         """Starts collecting contributions for a round, until it is committed or dropped."""
-        self._rounds.setdefault(round_id, OurRound())
+        self._rounds.setdefault(round_id, OpenRound())
 
-    async def take_in(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
+    async def add_contribution(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
         """Checks a pulled contribution; PayloadError if it is not what it should be. Returns its
         digest in a robust run."""
         digest = await self._digest(payload)
@@ -252,7 +252,7 @@ class NodeStorage:
         )
         return round_.merge
 
-    def _round(self, round_id: RoundId) -> OurRound:
+    def _round(self, round_id: RoundId) -> OpenRound:
         if round_id not in self._rounds:
             raise P2PDilocoError(f"{round_id} was given up before its merge began")
         return self._rounds[round_id]
@@ -388,7 +388,7 @@ class NodeStorage:
             if await self.disk.run(lambda: request.is_open):
                 self.flush()
                 await self.disk.run(request.answer)
-            elif self.disk.deferred_writes or self.log.has_put_off:
+            elif self.disk.deferred_writes or self.log.has_deferred_writes:
                 await self.disk.run(request.offer)
 
     # ---------------------------------------------------------------- what others may read
@@ -509,7 +509,7 @@ class NodeStorage:
     def _write_json(self, name: str, value: dict[str, Any]) -> None:
         before = self.store.num_bytes_written
         self.store.save_json(name, value)
-        self.ledger_allowance.spend(self.store.num_bytes_written - before)
+        self.ledger_bucket.spend(self.store.num_bytes_written - before)
 
     def load_json(self, name: str) -> Any:
         """Reads what `save_json` wrote. Blocks."""

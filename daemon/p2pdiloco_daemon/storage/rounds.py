@@ -40,7 +40,7 @@ class Pulled:
 
 
 @dataclass(slots=True)
-class OurRound:
+class OpenRound:
     """The contributions pulled for a round, and then its merge."""
 
     pulled: dict[tuple[PeerId, str], Pulled] = field(default_factory=dict)

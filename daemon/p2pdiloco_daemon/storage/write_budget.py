@@ -18,7 +18,7 @@ CHECKPOINT_SHARE = 0.25
 LEDGER_SHARE = 0.1
 """For the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 
-SAVED_UP_S = 3600.0
+CAPACITY_S = 3600.0
 """Unused budget is kept for so long, or until it is enough for the largest write."""
 FILE_BYTES = 16_384
 """The metadata and journal blocks that a synced file costs beside its content."""
@@ -32,7 +32,7 @@ def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> f
     return DAY_S * num_bytes / (share * (limit or BYTES_PER_DAY))
 
 
-class Allowance:
+class TokenBucket:
     """A token bucket for one share of the budget. Only one thread may `spend`.
 
     It starts full, less two of its largest writes, which is what a node's start takes.
@@ -43,13 +43,13 @@ class Allowance:
     ) -> None:
         self._seconds_for, self._clock = partial(seconds_to_earn, share=share, limit=limit), clock
         largest_s = self._seconds_for(largest_bytes)
-        self._saved_up_s = max(SAVED_UP_S, largest_s)
-        self._earning_since = clock() - max(0.0, SAVED_UP_S - 2 * largest_s)
+        self._capacity_s = max(CAPACITY_S, largest_s)
+        self._empty_at = clock() - max(0.0, CAPACITY_S - 2 * largest_s)
 
     def allows(self, num_bytes: int = 0) -> bool:
-        return self._clock() - self._earning_since >= self._seconds_for(num_bytes)
+        return self._clock() - self._empty_at >= self._seconds_for(num_bytes)
 
     def spend(self, num_bytes: int) -> None:
         """Takes the bytes that were written. What has not been earned delays the next write."""
-        since = max(self._earning_since, self._clock() - self._saved_up_s)
-        self._earning_since = since + self._seconds_for(num_bytes)
+        since = max(self._empty_at, self._clock() - self._capacity_s)
+        self._empty_at = since + self._seconds_for(num_bytes)

@@ -26,7 +26,7 @@ from p2pdiloco_daemon.first_peer import evaluator as evaluators
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
@@ -93,7 +93,7 @@ class Run:
     def _measured(self, loss: float) -> Measured:
         return Measured(loss + 2 * (self.precision == "4bit"), precision=self.precision)
 
-    async def _score(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+    async def _score(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         self.num_scores += 1
         self.num_base_scores += wanted.base
         if self.finishes_meanwhile and not wanted.is_urgent:

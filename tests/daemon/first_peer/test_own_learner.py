@@ -16,7 +16,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import own_learner, scoring
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
-from p2pdiloco_daemon.first_peer.scoring import Findings, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner import lending
 from p2pdiloco_daemon.learner.lending import Lender
 from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
@@ -87,9 +87,9 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         for num_children in (1, 2):
-            assert await machine.own.examine(MODEL, Wanted()) == BY_CHILD
+            assert await machine.own.examine(MODEL, ScoreOptions()) == BY_CHILD
             async with machine.node():
-                found = await machine.own.examine(MODEL, Wanted(base=True, samples=True))
+                found = await machine.own.examine(MODEL, ScoreOptions(base=True, samples=True))
             assert (found.merged, found.base) == ((2, None, "4bit"), (9, None, "4bit"))
             [sample] = found.samples
             assert (sample.before.text, sample.after.text) == ("9.0", "2.0")
@@ -104,7 +104,7 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
 ) -> None:
     async def scene(machine: Machine) -> None:
         machine.may_end.clear()
-        last = asyncio.create_task(machine.own.examine(MODEL, Wanted(samples=True)))
+        last = asyncio.create_task(machine.own.examine(MODEL, ScoreOptions(samples=True)))
         await until(lambda: machine.num_children)
         async with machine.node(is_up=False) as lender:
             await asyncio.wait((last,), timeout=0.2)
@@ -121,7 +121,7 @@ def test_a_node_that_ends_during_a_score_fails_it_with_the_reason(play: Play) ->
     async def scene(machine: Machine) -> None:
         machine.may_end.clear()
         async with machine.node():
-            score = asyncio.create_task(machine.own.examine(MODEL, Wanted()))
+            score = asyncio.create_task(machine.own.examine(MODEL, ScoreOptions()))
             await until(lambda: machine.num_asked)
         with pytest.raises(ConnectionError, match="node ended during the score"):
             await score
@@ -149,7 +149,7 @@ def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
                     caller.connect(str(path))
                     caller.sendall(words)
             with pytest.raises(ConnectionError, match="on this machine"):
-                await machine.own.examine(MODEL[:1], Wanted())
-            assert (await machine.own.examine(MODEL, Wanted())).merged.loss == 2
+                await machine.own.examine(MODEL[:1], ScoreOptions())
+            assert (await machine.own.examine(MODEL, ScoreOptions())).merged.loss == 2
 
     play(scene)

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco_daemon.first_peer.scorer import Scorer
-from p2pdiloco_daemon.first_peer.scoring import Findings, LacksRoom, Wanted
+from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 
 URGENT_S, BACKGROUND_S = 10.0, 100.0
@@ -20,7 +20,7 @@ class Children:
     def __init__(self) -> None:
         self.num_running = 0
 
-    async def examine(self, anchors: Sequence[Vector], wanted: Wanted) -> Findings:
+    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         self.num_running += 1
         try:
             assert self.num_running == 1
@@ -34,7 +34,7 @@ class Children:
 def test_checks_go_first_and_the_score_that_gave_way_still_ends(delay_s: float) -> None:
     async def main() -> None:
         scorer, now = Scorer(Children().examine), asyncio.get_running_loop().time
-        score = asyncio.create_task(scorer.examine((), Wanted(base=True)))
+        score = asyncio.create_task(scorer.examine((), ScoreOptions(base=True)))
         await asyncio.sleep(delay_s)
         asked_at = now()
         assert await scorer.measure(()) == Measured(1.0)
@@ -46,8 +46,8 @@ def test_checks_go_first_and_the_score_that_gave_way_still_ends(delay_s: float) 
 
 
 def test_without_room_a_check_gets_no_loss_and_not_twelve_failures() -> None:
-    async def examine(anchors: Sequence[Vector], wanted: Wanted) -> Findings:
-        raise LacksRoom("the model needs 20 GB")
+    async def examine(anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        raise NotEnoughMemory("the model needs 20 GB")
 
     assert run_virtual(Scorer(examine).measure(())) is None
 
@@ -56,7 +56,7 @@ def test_a_score_that_is_cancelled_leaves_no_child() -> None:
     async def main() -> None:
         children = Children()
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(Scorer(children.examine).examine((), Wanted()), 1.0)
+            await asyncio.wait_for(Scorer(children.examine).examine((), ScoreOptions()), 1.0)
         assert children.num_running == 0
 
     run_virtual(main())

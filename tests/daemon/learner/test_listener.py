@@ -14,7 +14,7 @@ from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.learner.attached import require_attachable
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
-from p2pdiloco_daemon.learner.listener import Opening, ScriptListener, listening_for_scripts
+from p2pdiloco_daemon.learner.listener import LearnerSlot, ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -44,7 +44,7 @@ def test_a_script_waits_for_the_model_and_a_second_is_refused(name: str, tmp_pat
                 assert await greeting(first) == (Waiting("Fetching."), [])
                 second.connect(str(path))
                 assert isinstance((await greeting(second))[0], Refused)
-                listener.opening = Opening(second.fileno(), lambda: True, serve)
+                listener.slot = LearnerSlot(second.fileno(), lambda: True, serve)
                 welcome, (fd,) = await greeting(first)
                 os.close(fd)
                 assert isinstance(welcome, Welcome)
@@ -64,7 +64,7 @@ def test_a_script_that_has_just_left_does_not_keep_the_next_out(
 
     async def scene() -> None:
         listener = ScriptListener(lambda: "Fetching.", "http://127.0.0.1:1/")
-        listener.opening = Opening(0, lambda: has_model, serve)
+        listener.slot = LearnerSlot(0, lambda: has_model, serve)
         async with listening_for_scripts(tmp_path, listener):
             for _ in range(2):
                 with socket.socket(socket.AF_UNIX) as script:

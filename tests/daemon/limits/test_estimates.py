@@ -122,9 +122,9 @@ def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
     needed, found = resources.memory_to_join(spec, options).host_bytes, []
     for room in (needed + per_parameter * NUM for per_parameter in (0, 20, 50)):
         monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**12)
-        limited = resources.relief_to_join(spec, options, room)
+        limited = resources.write_cache_to_join(spec, options, room)
         monkeypatch.setattr(resources, "free_host_bytes", lambda free=room: free)
-        assert resources.relief_to_join(spec, options, None) == limited
+        assert resources.write_cache_to_join(spec, options, None) == limited
         assert needed + limited.num_bytes <= room
         found.append((limited.holds_states, limited.keeps_budget))
     assert found == [(False, False), (True, False), (True, True)]

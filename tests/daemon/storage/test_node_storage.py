@@ -77,7 +77,7 @@ def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> 
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
         storage.open_round(ROUND)
-        pull = asyncio.create_task(storage.take_in(ROUND, B, PAYLOAD))
+        pull = asyncio.create_task(storage.add_contribution(ROUND, B, PAYLOAD))
         await asyncio.sleep(0)
         storage.drop_round(ROUND)
         await pull
@@ -90,7 +90,7 @@ def test_a_merge_that_is_dropped_meanwhile_is_not_kept(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
         storage.open_round(ROUND)
-        await storage.take_in(ROUND, B, PAYLOAD)
+        await storage.add_contribution(ROUND, B, PAYLOAD)
         merging = asyncio.create_task(storage.merge(ROUND, PARTS))
         await asyncio.sleep(0)
         storage.drop_round(ROUND)

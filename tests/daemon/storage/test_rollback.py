@@ -82,8 +82,8 @@ def test_a_late_pull_does_not_replace_the_payload_that_the_record_will_name(tmp_
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, 0)
         storage.open_round(round_id)
-        digest = await storage.take_in(round_id, B, signed)
-        await storage.take_in(round_id, B, late)
+        digest = await storage.add_contribution(round_id, B, signed)
+        await storage.add_contribution(round_id, B, late)
         part = Contributor(B, 100, 10, Attestation(digest, len(signed), b""))
         merge = await storage.merge(round_id, [part])
         assert (decode(merge.payload, size, "float32") == 0.25).all()

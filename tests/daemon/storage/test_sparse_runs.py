@@ -89,9 +89,9 @@ class Pair:
     async def commit(self, maker: NodeStorage, offer: Prepared | None) -> tuple[Record, bytes]:
         round_id, parts = offer.round if offer else self.round(), [Contributor(B, 10, 1)]
         maker.open_round(round_id)
-        await maker.take_in(round_id, B, encode(self.noise(), "sparse"))
+        await maker.add_contribution(round_id, B, encode(self.noise(), "sparse"))
         if offer:
-            await maker.take_in(round_id, A, offer.payload)
+            await maker.add_contribution(round_id, A, offer.payload)
             parts.append(Contributor(A, offer.tokens, offer.steps))
         merge = await maker.merge(round_id, parts)
         record = Record(
@@ -171,7 +171,7 @@ def test_a_round_that_is_given_up_after_its_merge_changes_nothing(tmp_path: Path
     async def scenario(pair: Pair) -> None:
         offer = await pair.offer()
         pair.ours.open_round(offer.round)
-        await pair.ours.take_in(offer.round, A, offer.payload)
+        await pair.ours.add_contribution(offer.round, A, offer.payload)
         await pair.ours.merge(offer.round, [Contributor(A, offer.tokens, offer.steps)])
         pair.ours.drop_round(offer.round)
         await pair.merge(await pair.offer(attempt=1))
@@ -277,7 +277,7 @@ def test_merges_of_the_longest_honest_contributions_are_accepted(tmp_path: Path)
             local = pair.state.anchor.copy()
             local[index] = 1e9
             payload = storage.replica.encode_with_error(0, 1, local, None).payload
-            await storage.take_in(round_id, part.peer, payload)
+            await storage.add_contribution(round_id, part.peer, payload)
         pair.theirs.replica.apply(0, 2, (await storage.merge(round_id, parts)).payload)
         group = await storage.aggregate(round_id, parts)
         assert (group.steps, group.tokens, storage.aggregated(round_id)) == (128, 640, group)

@@ -34,7 +34,7 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.lineage_log import LineageLog
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.save_request import SaveRequest
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S, LINEAGE_SHARE, Allowance
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S, LINEAGE_SHARE, TokenBucket
 
 HISTORY = make_history(21, is_robust=True)
 GOSSIP = old_run(strategy="gossip")
@@ -66,11 +66,11 @@ def assert_one_lineage(swarm: Swarm) -> None:
 @pytest.mark.parametrize("limit", [None, 10 * BYTES_PER_DAY])
 def test_a_greedy_writer_gets_its_share_of_a_week(num_bytes: int, limit: int | None) -> None:
     now, written = 0.0, 0
-    allowance = Allowance(0.5, num_bytes, lambda: now, limit)
+    bucket = TokenBucket(0.5, num_bytes, lambda: now, limit)
     while now < 7 * DAY_S:
         now += 60
-        while allowance.allows(num_bytes):
-            allowance.spend(num_bytes)
+        while bucket.allows(num_bytes):
+            bucket.spend(num_bytes)
             written += num_bytes
     assert 0.95 < written / (3.5 * (limit or BYTES_PER_DAY)) < 1.01
 
@@ -80,7 +80,7 @@ def test_a_swarm_keeps_to_a_budget_that_has_no_room_for_every_merge(
 ) -> None:
     bytes_per_s, seconds = 10_000, 150
     monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_s * DAY_S / LINEAGE_SHARE)
-    monkeypatch.setattr(write_budget, "SAVED_UP_S", 0.0)
+    monkeypatch.setattr(write_budget, "CAPACITY_S", 0.0)
     monkeypatch.setattr(NodeStorage, "save_json", lambda *_: None)  # it has a share of its own
 
     async def scenario(swarm: Swarm) -> None:

@@ -120,7 +120,7 @@ class QuorumHandlers(StrategyHandlers):
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
         try:
             got = await self._contribution(round_id, peer)
-            digest = await self._storage.take_in(round_id, peer, got.payload)
+            digest = await self._storage.add_contribution(round_id, peer, got.payload)
         except PeerError as error:
             self._shell.post(events.PullFailed(round_id, peer, str(error), hostile=True))
         except Expected as error:

@@ -27,11 +27,16 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import owner
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer import keeper
+from p2pdiloco_daemon.first_peer import retention
 from p2pdiloco_daemon.first_peer.directory import kept_folder
-from p2pdiloco_daemon.first_peer.keeper import STATES_MAX, Keeper, num_places, thinned
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, write_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.first_peer.retention import (
+    STATES_MAX,
+    CheckpointRetention,
+    capacity_of,
+    thinned,
+)
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.kept_states import KeptState
@@ -56,17 +61,17 @@ class Run:
             disk=InlineDisk(),
         )
         node: Any = SimpleNamespace(registers=[FragmentProgress(0, self.chain)], going_back=set())
-        self.keeper = Keeper(self.files, node, self.storage)
+        self.retention = CheckpointRetention(self.files, node, self.storage)
 
     def merge(self, *losses: float | None, is_offered: bool = True) -> None:
         for loss in losses:
             version = self.chain.version + 1
             self.state = make_state(0, version, np.full(8, version, np.float32), NO_MOMENTUM)
             self.chain.append(make_record(self.chain.head, state_digest=self.state.digest))
-            candidate = self.keeper.candidate()
+            candidate = self.retention.candidate()
             assert candidate
             if is_offered:
-                self.keeper.offer(candidate, loss)
+                self.retention.offer(candidate, loss)
 
     def kept(self) -> list[str]:
         return sorted(path.name for path in kept_folder(self.files.directory).glob("*"))
@@ -123,15 +128,15 @@ def test_after_a_night_the_best_is_kept_and_others_of_all_ages() -> None:
     [(0.5, 500, 8), (30, 500, 2), (7, 30, 1), (7, 9, 0)],
 )
 def test_kept_states_leave_most_of_the_disk_free(state_gb: float, free_gb: int, num: int) -> None:
-    assert num_places(int(state_gb * GB), free_gb * GB) == num
+    assert capacity_of(int(state_gb * GB), free_gb * GB) == num
 
 
-@pytest.mark.parametrize(("scores_work", "period_s"), [(False, 60), (True, keeper.UNSCORED_S)])
+@pytest.mark.parametrize(("scores_work", "period_s"), [(False, 60), (True, retention.UNSCORED_S)])
 def test_states_are_kept_without_scores_and_rollback_takes_them(
     run: Run, scores_work: bool, period_s: float
 ) -> None:
     async def follow() -> None:
-        keeping = asyncio.create_task(run.keeper.run(lambda: scores_work))
+        keeping = asyncio.create_task(run.retention.run(lambda: scores_work))
         await asyncio.sleep(period_s - 1)
         assert run.kept() == []
         await asyncio.sleep(2)
@@ -145,7 +150,7 @@ def test_states_are_kept_without_scores_and_rollback_takes_them(
 
 def test_a_score_that_comes_late_is_added_to_its_state(run: Run) -> None:
     run.merge(None)
-    run.keeper.offer(run.keeper.candidate(), 2.0)
+    run.retention.offer(run.retention.candidate(), 2.0)
     assert run.say().endswith("2.0000  best\n")
 
 
@@ -153,15 +158,15 @@ def test_after_a_change_of_precision_no_earlier_score_is_left(run: Run) -> None:
     run.merge(2)
     best = SimpleNamespace(digests=(run.state.digest,), loss=5.0)
     run.merge(3)
-    asyncio.run(run.keeper.keep_one_score(best))
+    asyncio.run(run.retention.reset_scores(best))
     newer, older = run.say().splitlines()[1:]
-    assert newer.endswith("-") and older.endswith("5.0000  best") and run.keeper.best.loss == 5
+    assert newer.endswith("-") and older.endswith("5.0000  best") and run.retention.best.loss == 5
 
 
 def test_only_the_best_waits_for_the_budget(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
     run.merge(3, 2, 9)
-    assert run.kept() == [] and run.keeper.best and run.keeper.best.loss == 2
+    assert run.kept() == [] and run.retention.best and run.retention.best.loss == 2
     for days, kept in ((1, []), (365, ["2"])):
         run.storage.disk.now += days * write_budget.DAY_S
         run.storage.disk.save_deferred()
@@ -176,7 +181,7 @@ def test_a_full_disk_or_a_crash_leaves_only_whole_states(
     disk.is_full = True
     with pytest.raises(StoreError):
         run.merge(2)
-    assert run.kept() == ["1"] and run.keeper.best and run.keeper.best.loss == 3
+    assert run.kept() == ["1"] and run.retention.best and run.retention.best.loss == 3
     assert "free some space" in run.say("--best", code=1) and not run.files.issued()
     (kept_folder(run.files.directory) / "5").mkdir()
     run.start()
@@ -192,7 +197,7 @@ def test_the_order_names_a_listed_state_which_then_stays(
     assert not run.files.issued()
     assert "goes back to version 2 " in run.say("--best")
     assert "goes back to version 1 " in run.say("--to", "v1")
-    monkeypatch.setattr(keeper, "STATES_MAX", 1)
+    monkeypatch.setattr(retention, "STATES_MAX", 1)
     run.merge(1)
     assert run.kept() == ["1", "4"]
     [target] = targets_of(run.files.orders().rollback)

@@ -50,7 +50,7 @@ class Candidate:
     checkpoint: Checkpoint
 
 
-class Keeper:
+class CheckpointRetention:
     """The constructor reads the directory, and blocks."""
 
     def __init__(self, files: OwnerFiles, node: CoreState, storage: NodeStorage) -> None:
@@ -107,7 +107,7 @@ class Keeper:
             if is_due and (candidate := self.candidate()):
                 self.offer(candidate)
 
-    async def keep_one_score(self, best: ScoredModel | None) -> None:
+    async def reset_scores(self, best: ScoredModel | None) -> None:
         """Gives the state of the best model its new score, and forgets those of all others."""
 
         def describe() -> None:
@@ -123,26 +123,26 @@ class Keeper:
         """Runs in the disk thread."""
         kept, before = candidate.kept, self._disk.listed()
         try:
-            num_places = self._num_places(len(before))
+            capacity = self._capacity(len(before))
             is_new = all(each.version != kept.version for each in before)
             if kept.loss is not None and any(each.targets == kept.targets for each in before):
                 self._disk.describe(kept)
-            elif num_places and is_new and kept in thinned([*before, kept], num_places):
+            elif capacity and is_new and kept in thinned([*before, kept], capacity):
                 self._disk.write(kept, candidate.checkpoint)
                 with self._files.locked():  # no order may name a state while it is removed
                     named = self._named(
                         min(each.records[-1].epoch for each in candidate.checkpoint)
                     )
-                    self._disk.keep_only(thinned([*before, kept], num_places, named))
+                    self._disk.keep_only(thinned([*before, kept], capacity, named))
         finally:
             self._written = self._disk.listed()
             if self._unwritten is kept:
                 self._unwritten = None
 
-    def _num_places(self, num_kept: int) -> int:
+    def _capacity(self, num_kept: int) -> int:
         with disk_access(self._files.directory):
             free_bytes = free_disk_bytes(self._files.directory)
-        num = num_places(self._num_bytes, free_bytes + num_kept * self._num_bytes)
+        num = capacity_of(self._num_bytes, free_bytes + num_kept * self._num_bytes)
         if not num and not self._lacks_room:
             logger.warning("too little of the disk is free to keep a state for `rollback`")
         self._lacks_room = not num
@@ -156,7 +156,7 @@ class Keeper:
         return []
 
 
-def num_places(state_bytes: int, free_bytes: int) -> int:
+def capacity_of(state_bytes: int, free_bytes: int) -> int:
     room = min(max(BYTES_MAX, 2 * state_bytes), int(FREE_SHARE * free_bytes))
     return min(STATES_MAX, room // state_bytes)
 

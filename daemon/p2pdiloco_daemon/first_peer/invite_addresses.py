@@ -16,7 +16,7 @@ STEADY_S = 15.0
 """A change is told once it has lasted this long, which a relay's restart does not."""
 
 
-class Entrance:
+class InviteAddresses:
     """The ways by which newcomers reach the first peer."""
 
     def __init__(self, peer: FirstPeer) -> None:
