@@ -7,7 +7,7 @@ from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 
 
 class InlineDisk(DiskQueue):
-    """Makes each call at once, and raises its error. Its budget earns by `now`."""
+    """Makes each call at once, and raises its error. Its clock is `now`."""
 
     def __init__(self) -> None:
         self.now = 0.0

@@ -42,7 +42,7 @@ Companion = Callable[[FirstPeer, Observer | None], Coroutine[None, None, None]]
 
 
 async def run_first_peer(options: FirstPeerOptions, companion: Companion | None = None) -> None:
-    """Runs until one of `stop_signals`. Raises NetworkError if p2pd does not stay."""
+    """Runs the first peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
     with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
         await run_until(stop, _serve(options, stop, companion))
 
@@ -50,7 +50,7 @@ async def run_first_peer(options: FirstPeerOptions, companion: Companion | None 
 async def _serve(
     options: FirstPeerOptions, stop: asyncio.Event, companion: Companion | None
 ) -> None:
-    """Runs until it is cancelled, or the network has ended for good."""
+    """Builds the parts, and serves until it is cancelled or the network has ended for good."""
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
         reason, observer = _why_not_following(options), None

@@ -47,7 +47,7 @@ class ScoredModel(BaseModel, frozen=True):
 
 
 class Scale(NamedTuple):
-    """How people read a stored loss. That of an rl run is the negative of its reward."""
+    """Converts a stored loss for display. That of an rl run is the negative of its reward."""
 
     is_reward: bool = False
     scored_on: str = "held-out"
@@ -76,7 +76,7 @@ def best_path(directory: Path) -> Path:
 
 
 def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
-    """Raises StoreError if the disk fails; the earlier model is then kept."""
+    """Replaces the best model. Raises StoreError if the disk fails, and keeps the earlier one."""
     body = [anchor.data.cast("B") for anchor in anchors]
     head = seal(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
     write_whole(best_path(directory), head, body)
@@ -96,8 +96,7 @@ def remove_best(directory: Path) -> None:
 
 
 def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredModel | None:
-    """Returns None if no model is kept, or another one than `anchors`. It warns as well if the file
-    is damaged."""
+    """Returns the best model's score; None if it is missing, damaged, or not of `anchors`."""
     if best_path(directory).exists():
         with logging_store_errors():
             entry = read_head(best_path(directory), 0, 0)

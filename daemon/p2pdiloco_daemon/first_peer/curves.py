@@ -22,19 +22,19 @@ def curves_path(directory: Path) -> Path:
 
 
 class CurveWriter:
-    """Blocks, so that the caller sees disk errors. `SummaryWriter` would lose them in a thread."""
+    """Writes events synchronously. `SummaryWriter` would lose disk errors in its thread."""
 
     def __init__(self, directory: Path) -> None:
         self._folder = curves_path(directory)
         self._writer: EventsWriter | None = None
 
     def add(self, tokens: int, scalars: Mapping[str, float]) -> None:
-        """Raises StoreError if the disk fails."""
+        """Writes scalars at a token count. Raises StoreError if the disk fails."""
         values = [Summary.Value(tag=tag, simple_value=value) for tag, value in scalars.items()]
         self._write(tokens, values)
 
     def add_text(self, tokens: int, tag: str, text: str) -> None:
-        """Indents the text, since TensorBoard would render it as Markdown."""
+        """Writes a text, indented so that TensorBoard does not render it as Markdown."""
         block = "\n".join(f"    {line}" for line in text.splitlines())
         self._write(tokens, summary.text(tag, block).value)
 

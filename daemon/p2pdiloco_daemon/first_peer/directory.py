@@ -31,7 +31,7 @@ def kept_folder(directory: Path) -> Path:
 
 
 def read_model(path: Path, kind: type[ModelT]) -> ModelT | None:
-    """Returns None if the file is missing, and warns as well if it is damaged."""
+    """Reads a JSON file. Returns None if it is missing, or with a warning if it is damaged."""
     content = read_small(path) if path.exists() else None
     try:
         return None if content is None else kind.model_validate_json(content)

@@ -39,14 +39,14 @@ from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 DUTY_CYCLE = 0.05
 """The share of the time that scores take, in a child with its start or in a learner."""
 PAUSE_MIN_S = 60.0
-"""The first score of a merged model waits this long as well."""
+"""The shortest time between two scores, and before the first."""
 LOOK_S = 1.0
 BEST = "best model"
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
 Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
-"""See `scoring.examine`."""
+"""A function that scores anchors, like `scoring.examine`."""
 
 _Curve = tuple[tuple[int, float], ...]
 
@@ -58,7 +58,7 @@ class _Scores(BaseModel, frozen=True):
     curve: _Curve = ()
     accuracy_curve: _Curve = ()
     base: Measured | None = None
-    """It is kept apart from the curves, so that nothing thins it away or undoes it."""
+    """The score before training, kept apart so that no thinning or rollback drops it."""
     samples: tuple[Sample, ...] | None = None
     """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
     precisions: tuple[str, ...] = ()
@@ -75,7 +75,7 @@ class _Scores(BaseModel, frozen=True):
 
 
 class Evaluator:
-    """Scores the `average` where there is one. The constructor reads the directory, and blocks."""
+    """Scores the model, or its `average`. The constructor reads the directory, and blocks."""
 
     def __init__(
         self,
@@ -174,8 +174,7 @@ class Evaluator:
                 await self._evaluate_base(score)
 
     def _is_under_way(self) -> bool:
-        """Whether members train, or wait for others. One that starts on this machine has then
-        measured its memory."""
+        """Whether any learner has loaded. One on this machine has then measured its memory."""
         state = self._node.state
         trains = any(beat.step_s or beat.is_loaded for _, beat in state.membership.ready(state.now))
         return trains and self._node.condition is Condition.FOLLOWING
@@ -331,7 +330,7 @@ class Evaluator:
     async def _score(
         self, anchors: Sequence[Vector], score: Score, is_final: bool
     ) -> Findings | None:
-        """Takes the base's score as well, while that is missing. Returns None if the run finishes
+        """Scores the anchors, and the base if it has no score. Returns None if the run finishes
         first, so that the final model need not wait."""
         wanted = ScoreOptions(
             self._scores.base is None, is_final and bool(anchors), is_urgent=is_final
@@ -400,7 +399,7 @@ def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
 
 
 def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
-    """Drops points that a rollback has undone. A full curve is thinned where it is densest."""
+    """Appends a point, drops those that a rollback has undone, and thins a full curve."""
     if value is None:
         return points
     curve = [*(point for point in points if point[0] < tokens), (tokens, value)]

@@ -1,4 +1,4 @@
-"""The result of a finished run, as the first peer tells it to its owner."""
+"""Formats the result of a finished run for its owner."""
 
 from io import StringIO
 
@@ -39,7 +39,7 @@ def farewell(
 
 
 def _side_by_side(sample: Sample, width: int) -> str:
-    """Every line is indented or labelled, so that no data can pass for a line of ours."""
+    """Formats a prompt and both answers, indented so that no data can pass for our lines."""
     rows = _grid(Column(width=7), Column(ratio=1, overflow="fold"))
     rows.add_row("prompt:", _harmless(sample.prompt))
     before, after = _answer(sample.before), _answer(sample.after)

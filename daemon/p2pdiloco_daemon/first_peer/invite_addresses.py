@@ -13,11 +13,11 @@ from p2pdiloco_daemon.relay.claims import claim
 
 POLL_S = 2.0
 STEADY_S = 15.0
-"""A change is told once it has lasted this long, which a relay's restart does not."""
+"""A change is reported once it has lasted this long, which a relay's restart does not."""
 
 
 class InviteAddresses:
-    """The ways by which newcomers reach the first peer."""
+    """Tracks the addresses at which newcomers reach the first peer."""
 
     def __init__(self, peer: FirstPeer) -> None:
         self._peer = peer
@@ -25,7 +25,8 @@ class InviteAddresses:
         self._is_known = asyncio.Event()
 
     async def keep(self, host: Host) -> None:
-        """Runs for as long as the host lives. Raises UserError if a relay refuses the run."""
+        """Claims the relays and polls the addresses. Raises UserError if a relay refuses the
+        run."""
         options = self._peer.options
         async with asyncio.TaskGroup() as tasks:
             for ticket in options.relays:
@@ -40,7 +41,8 @@ class InviteAddresses:
                     self._take(host, await present_audience(host))
 
     async def first_audience(self) -> Audience:
-        """Waits until the router or the relays have had their time."""
+        """Returns who can reach this peer, once the router or the relays have had time to
+        answer."""
         await self._is_known.wait()
         assert self._audience
         return self._audience

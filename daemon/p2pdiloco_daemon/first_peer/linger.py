@@ -20,7 +20,7 @@ LOOK_S = 0.2
 async def linger(
     supervisor_fd: int, node: CoreState | None, say: Callable[[str], None], stop: Callable[[], None]
 ) -> None:
-    """Stops when the supervisor and all members are gone. Without a `node` it knows of none."""
+    """Calls `stop` once the supervisor and all members that `node` knows of are gone."""
     loop, is_gone = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(supervisor_fd, is_gone.set)
     try:

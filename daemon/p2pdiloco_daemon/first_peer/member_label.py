@@ -6,7 +6,7 @@ from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE
 
 
 def label_of(peer: str, invite_name: str, own_name: str) -> str:
-    """Puts only an invite's name before the id, since a member can call itself anything."""
+    """Returns a member's label. Only an invite's name precedes the id: its own is unverified."""
     short, own = short_id(peer), shown_name(peer, own_name)
     if invite_name not in ("", DEFAULT_INVITE):
         return f"{printable(invite_name)} ({short})"

@@ -20,7 +20,7 @@ MEMBERS_KEPT, ADDRESSES_KEPT = 16, 6
 
 
 class MemberRegistry:
-    """Starts from the file that was saved before a restart."""
+    """The known members, beginning with the file that was saved before a restart."""
 
     def __init__(self, saved: MembersFile | None) -> None:
         self.entries = {entry.peer: entry for entry in saved.members} if saved else {}
@@ -41,7 +41,7 @@ class MemberRegistry:
         self.run = self.run.model_copy(update=facts)
 
     def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
-        """Takes the certificates and refusals that this process has seen."""
+        """Records the certificates and refusals that this process has seen."""
         for peer, certificate in gate.certificates.items():
             invite, name = certificate.invite, invite_names.get(certificate.invite, "")
             self.update(peer, invite=invite, invite_name=name, admitted_at=certificate.admitted_at)
@@ -49,14 +49,14 @@ class MemberRegistry:
             self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
 
     def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
-        """Takes those of the live members, public ones first. If none lives, the last stay."""
+        """Records the live members' addresses, public ones first. Without any, the old stay."""
         ranked = [sorted(each, key=_rank)[:ADDRESSES_KEPT] for each in members if each]
         ranked.sort(key=lambda each: _rank(each[0]))
         if ranked:
             self.update_run(member_addresses=tuple(chain.from_iterable(ranked[:MEMBERS_KEPT])))
 
     def take_node(self, node: Node, tokens: Mapping[str, int], refusals: Mapping[str, int]) -> None:
-        """Takes the observer's view and its tally. Hearsay alone makes no entry."""
+        """Records the observer's view and its tally. Peers known only by gossip get no entry."""
         state, started = node.state, time.time() - node.state.now
         for member in state.membership.members.values():
             if beat := member.heartbeat:
@@ -103,7 +103,7 @@ class MemberRegistry:
         return self.entries[peer].invite_name or None if peer in self.entries else None
 
     def accounts(self, orders: OrderLog) -> list[Account]:
-        """Leaves out strangers, who were only ever refused."""
+        """Returns the members' accounts, without peers that were only ever refused."""
         return [
             Account(
                 peer=entry.peer,

@@ -71,7 +71,7 @@ class MembersFile(BaseModel, frozen=True):
 
 
 def read_members(directory: Path) -> MembersFile | None:
-    """Returns None if no first peer has written the file yet, or if it is damaged."""
+    """Reads the members file. Returns None if it is missing or damaged."""
     return read_model(directory / FOLDER / "members.json", MembersFile)
 
 

@@ -60,7 +60,7 @@ def new_invite(options: FirstPeerOptions, invites: Mapping[str, str], audience: 
 
 
 def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
-    """Gives each invite a line of its own, for copying."""
+    """Yields each invite on a line of its own, for copying."""
     for name, invite in invites.items():
         whose = "" if name == DEFAULT_INVITE else f" for {name}"
         yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")

@@ -1,4 +1,4 @@
-"""The first peer's node without a learner, and the work on its model."""
+"""Runs the first peer's node without a learner, and its scoring and retention."""
 
 import asyncio
 import logging
@@ -48,14 +48,13 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 CURVES_PERIOD_S = 10.0
-"""The event files then grow by at most 2 MB a day."""
+"""The time between two points. The event files then grow by at most 2 MB a day."""
 
 logger = logging.getLogger(__name__)
 
 
 class ObserverContent(NodeContent):
-    """A node's content, version 0 even when the store no longer has it, and the target of a
-    rollback even when the store has no room for it."""
+    """Serves a node's content, and also version 0 and a rollback's target from their own files."""
 
     def __init__(
         self, signed_spec: bytes, node: Node, storage: NodeStorage, genesis: GenesisContent
@@ -86,7 +85,7 @@ class ObserverContent(NodeContent):
 
 
 class Observer:
-    """Made by `running_observer`. The constructor reads the directory, and blocks."""
+    """A node that follows the merges. The constructor reads the directory, and blocks."""
 
     def __init__(
         self, peer: FirstPeer, node: OpenNode, curves: CurveWriter, why_unscored: str | None
@@ -201,7 +200,7 @@ class Observer:
                 written = tokens
 
     async def _tell_of_end(self) -> None:
-        """Speaks once the final model is scored, and again if an amendment has moved the end."""
+        """Prints the result once the final model is scored, and again if the end has moved."""
         node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
         told_at_tokens = scoring_at_tokens = None
         while True:

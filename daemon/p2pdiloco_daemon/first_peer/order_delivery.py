@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 def first_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate | None:
-    """Returns None in a run that is open to anybody. This blocks."""
+    """Returns the first peer's admission gate, or None in an open run. Blocks."""
     if not files.signed.spec.security.members_only:
         return None
     identity = Identity.load_or_create(files.directory / PEER_KEY)
@@ -44,7 +44,7 @@ def first_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gat
 
 
 async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> None:
-    """Gives the log to a few members at a time until all have had it."""
+    """Sends the orders to a few members at a time, until all have them."""
     checksums: dict[str, int] = {}
     while True:
         await asyncio.sleep(ROUND_S)
@@ -66,8 +66,8 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
 async def deliver_once(
     files: OwnerFiles, owner: Identity, log: OrderLog, addresses: Sequence[str]
 ) -> list[str]:
-    """Calls members under the first peer's id, and returns those that took the log. The caller has
-    locked the directory."""
+    """Sends the orders under the first peer's id, and returns the members that took them. The
+    caller has locked the directory."""
     options = HostOptions(
         identity_path=files.directory / PEER_KEY,
         bootstraps=tuple(addresses),

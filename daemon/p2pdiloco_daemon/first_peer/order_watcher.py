@@ -32,7 +32,7 @@ class OrderWatcher:
         self._saving = threading.Lock()
 
     async def run(self) -> None:
-        """Runs until it is cancelled, and then writes the file once more."""
+        """Polls the orders and writes the members file, a last time when it is cancelled."""
         try:
             while True:
                 await asyncio.sleep(WRITE_PERIOD_S)
@@ -58,7 +58,7 @@ class OrderWatcher:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
     def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
-        """Leaves out the invites that are meant for nobody in particular."""
+        """Lists the personal invites: who has joined with each, and which are unused."""
         members, orders = self._peer.registry.entries.values(), self._peer.orders
         named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
         names, used = {each.key: each.name for each in named}, {each.invite for each in members}

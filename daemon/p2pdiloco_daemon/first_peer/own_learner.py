@@ -23,7 +23,7 @@ from p2pdiloco_daemon.system.processes.channel import MessageReader
 RETURN_S = 30.0
 """A node that has gone is expected back for this long, since a killed one is restarted."""
 FIRST_DEADLINE_S = 3600.0
-"""Enough for billions of parameters on one busy core."""
+"""The first score's timeout, enough for billions of parameters on one busy core."""
 LOOK_S = 1.0
 
 
@@ -36,7 +36,7 @@ class Presence(Enum):
 
 
 class OwnLearner:
-    """Without a node in `node_directory`, a child with so many `threads` scores."""
+    """Scores in the learner of the node in `node_directory`, or without one in a child."""
 
     def __init__(
         self, spec: RunSpec, directory: Path, node_directory: Path | None, threads: int
@@ -47,8 +47,7 @@ class OwnLearner:
         self._deadline = ScoreDeadline(FIRST_DEADLINE_S)
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
-        """Keeps `presence` current. A finished node stays while it is watched, so until the first
-        peer has `concluded`."""
+        """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
         loop = asyncio.get_running_loop()
         expected_until = loop.time() + RETURN_S * is_expected
         while True:
@@ -63,7 +62,8 @@ class OwnLearner:
             await asyncio.sleep(LOOK_S)
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Like `scoring.examine`. The last score is tried again if the node has come or gone."""
+        """Scores like `scoring.examine`. The final score is retried if the node has come or
+        gone."""
         async with self._deadline.applied():
             if wanted.samples:
                 with suppress(ConnectionError):

@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
 
 LEAVE_S = 10.0
-"""A node promises to be out within this time, also one whose supervisor was killed."""
+"""The time within which a node exits, also one whose supervisor was killed."""
 RESTARTS_MAX = 3
 """A node that is killed more often than this probably runs out of memory each time."""
 POLL_S = 0.1
@@ -71,7 +71,7 @@ def _invite(peer: FirstPeer) -> str:
 
 
 async def _is_vacated(directory: Path) -> bool:
-    """Waits for a node that is leaving, as after a kill of its supervisor."""
+    """Waits for a leaving node to unlock the directory, and returns whether it has."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LEAVE_S):
             while await asyncio.to_thread(is_in_use, directory):  # noqa: ASYNC110 (a file lock)
@@ -87,7 +87,7 @@ async def _exit_code(node: SupervisedCommand) -> int:
 
 
 async def _stop(node: SupervisedCommand) -> None:
-    """Lets the node say goodbye while the first peer still listens. A second Ctrl-C kills it."""
+    """Stops the node while the first peer can still hear it leave. A second Ctrl-C kills it."""
     try:
         node.process.terminate()  # unlike the end of its pipe, this reaches one that is importing
         with suppress(TimeoutError):

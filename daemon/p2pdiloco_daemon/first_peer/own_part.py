@@ -19,8 +19,7 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.files import logging_store_errors
 
 FAREWELL_S = 20.0
-"""Members that are relayed need the first peer until they have left. One with `--stay` never
-leaves."""
+"""The longest wait for members to leave, since relayed ones need the first peer until then."""
 POLL_S = 0.2
 _STDIN = 0
 
@@ -39,7 +38,7 @@ class OwnPart:
     """Whether the owner has said how to train here, so that a node that cannot is an error."""
 
     async def run(self, peer: FirstPeer, observer: Observer | None) -> None:
-        """Returns after the export. Raises UserError if this machine cannot see the run end."""
+        """Trains to the end and exports. Raises UserError if this machine cannot see the end."""
         if observer:
             await self._train_to_the_end(peer, observer)
         elif not await self._train_without_observer(peer):
@@ -80,7 +79,7 @@ class OwnPart:
             )
 
     async def _train_without_observer(self, peer: FirstPeer) -> bool:
-        """Returns whether the node has seen the run finish."""
+        """Runs the node, and returns whether it has seen the run finish."""
         if problem := await run_own_node(peer, self.directory, self.words):
             raise UserError(
                 f"this machine can neither follow the run nor train in it: {problem}. "

@@ -77,7 +77,8 @@ class OwnerFiles:
             raise self._damaged(error) from error
 
     def orders(self) -> OrderLog:
-        """Returns those, together with the ones that the first peer has heard of."""
+        """Returns the verified orders: those issued here, and those that the first peer has
+        saved."""
         log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
         try:
             for order in self.issued():
@@ -87,7 +88,7 @@ class OwnerFiles:
         return log
 
     def locked(self) -> AbstractContextManager[None]:
-        """Excludes the other commands, for one read and write or for one delivery."""
+        """Locks out the other commands, for one read and write or for one delivery."""
         with disk_access(folder := self.directory / FOLDER):
             folder.mkdir(exist_ok=True)
         return _flocked(folder / _LOCK)
@@ -120,7 +121,8 @@ class OwnerFiles:
     def default_invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
     ) -> str:
-        """Its key stays the same until it is revoked, so that one order closes all its copies."""
+        """Returns the invite of `name`. It keeps its key, so that one revocation closes all
+        copies."""
         if not self.signed.spec.security.members_only:
             return make_invite(owner, self.signed.run_id, addresses, expires_at)
         path = self._key_path(name)
@@ -175,7 +177,7 @@ class OwnerFiles:
 
 
 def lock_after_commands(directory: Path) -> BinaryIO:
-    """As `lock_directory`, but waits for a command that is standing in for the first peer."""
+    """Locks the directory, after waiting for a command that stands in for the first peer."""
     path = directory / FOLDER / _LOCK
     with _flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)

@@ -28,17 +28,17 @@ from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 STATES_MAX = 8
 """Enough for ages from minutes to days, each about four times the last."""
 BYTES_MAX = 20_000_000_000
-"""Of all kept states together, unless that is less than two of them."""
+"""The most disk space for all kept states, unless that is less than two of them."""
 FREE_SHARE = 1 / 4
-"""They also take at most this share of the space that would be free without them."""
+"""Their largest share of the space that would be free without them."""
 KEPT_SHARE = CHECKPOINT_SHARE / 2
-"""Of the write budget. The best model has the other half."""
+"""Their share of the write budget. The best model has as much."""
 PERIOD_S = 60.0
 """The shortest time between two states."""
 UNSCORED_S = 900.0
-"""Where scores are further apart than this, states without one are kept in between."""
+"""The longest time between two states, whether or not there is a score."""
 REACH_S = 2 * 86_400.0
-"""One state that is older than this is enough: it covers a weekend."""
+"""The age beyond which one state is enough. It covers a weekend."""
 KEPT = "kept state"
 
 logger = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class Candidate:
 
 
 class CheckpointRetention:
-    """The constructor reads the directory, and blocks."""
+    """Saves and thins the kept states. The constructor reads the directory, and blocks."""
 
     def __init__(self, files: OwnerFiles, node: CoreState, storage: NodeStorage) -> None:
         self._files, self._node, self._storage = files, node, storage
@@ -72,7 +72,7 @@ class CheckpointRetention:
         return self._unwritten or best_of(self._written)
 
     def candidate(self) -> Candidate | None:
-        """Returns the held model, if all of it is merged and the core knows its records."""
+        """Returns the current model, if each fragment has a merge whose record the core knows."""
         checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
         heads = [records[-1] for _, records in checkpoint if records]
         if self._node.going_back or len(heads) < len(self._node.registers):
@@ -108,7 +108,7 @@ class CheckpointRetention:
                 self.offer(candidate)
 
     async def reset_scores(self, best: ScoredModel | None) -> None:
-        """Gives the state of the best model its new score, and forgets those of all others."""
+        """Gives the best model's state its new score, and clears the scores of all others."""
 
         def describe() -> None:
             for kept in self._disk.listed():
@@ -120,7 +120,7 @@ class CheckpointRetention:
         await self._storage.disk.run(describe)
 
     def _write(self, candidate: Candidate) -> None:
-        """Runs in the disk thread."""
+        """Saves a state if it survives the thinning, and removes others, in the disk thread."""
         kept, before = candidate.kept, self._disk.listed()
         try:
             capacity = self._capacity(len(before))
@@ -175,7 +175,7 @@ def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) 
 
 
 def _gap_without(ages_s: Sequence[float], index: int) -> float:
-    """The ratio of the ages that would become neighbours. The ends go last, the oldest first."""
+    """Returns the ratio of the ages next to a state. The one with the lowest is dropped first."""
     if index == len(ages_s) - 1:
         return float("inf")
     if index == 0:

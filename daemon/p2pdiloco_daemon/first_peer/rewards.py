@@ -17,7 +17,7 @@ from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 
 LOOK_S, ASK_S = 1.0, 10.0
 MEMBERS_MAX = 64
-"""Of a larger swarm, a sample is asked."""
+"""The most members that are asked. Of a larger swarm, they are a sample."""
 TEXT_PERIOD_S = 600.0
 """TensorBoard's transcripts then take at most 5 MB a day, unless they are not in Latin letters."""
 
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 
 class RunRewards:
-    """A step counts with the shares that have ended when its merge arrives here."""
+    """Polls the members after each merge. A step counts the shares that have ended by then."""
 
     def __init__(
         self, shell: NodeShell, exchange: Exchange, curves: CurveWriter, names: Sequence[str]
@@ -48,7 +48,7 @@ class RunRewards:
             first = version
 
     async def _ask_all(self, step: int) -> list[Results]:
-        """One member, at random, is also asked for its episodes."""
+        """Fetches the members' results from this step on, and a random member's episodes."""
         state = self._shell.node.state
         peers = [peer for peer in state.ready_peers if peer not in state.faulty]
         async with asyncio.TaskGroup() as tasks:

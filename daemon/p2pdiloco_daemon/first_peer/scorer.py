@@ -11,8 +11,8 @@ Examine = Callable[[Sequence[Vector], ScoreOptions], Coroutine[None, None, Findi
 
 
 class Scorer:
-    """There is memory for one child. One of low priority can take minutes beside a learner, and
-    the first peer follows no merges while a check of lone work waits for it."""
+    """Runs one score at a time, since there is memory for one. An urgent one preempts the others:
+    they can take minutes, and a check of lone work holds up the first peer's merges."""
 
     def __init__(self, examine: Examine) -> None:
         self._examine = examine
@@ -27,7 +27,7 @@ class Scorer:
             return None
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Work that has to give way is repeated as urgent, so that it does so only once."""
+        """Scores the anchors. A preempted score is repeated as urgent, so it yields only once."""
         if not (wanted.is_urgent or self._turn.locked()):
             if (findings := await self._unless_displaced(anchors, wanted)) is not None:
                 return findings

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 HELD_OUT_TASKS = 64
-"""Of an rl run, always with the same noise. They give a reward of 0 or 1 to within 0.06."""
+"""The tasks of an rl score, always with the same noise. They give a 0 or 1 reward within 0.06."""
 
 
 class NotEnoughMemory(UserError):
@@ -166,7 +166,7 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
 
 
 def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Findings:
-    """Reports each score at once, so that no later failure loses it."""
+    """Computes the scores in the child, and reports each at once so that no failure loses it."""
     if not request.wanted.is_urgent:
         work_in_background()
     # imported late: this takes seconds, which should be spent at low priority too
@@ -212,7 +212,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
 
 
 def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
-    """Maps the genesis files, since there may be no room for another copy of the weights."""
+    """Returns the initial weights as mapped files, since another copy may not fit in memory."""
     assert spec.genesis
     anchors = []
     for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True):
@@ -229,7 +229,7 @@ def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
 
 
 def _measure_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
-    """Loads a policy for each score, since an engine takes its model over."""
+    """Plays the held-out tasks with a new policy, since an engine takes its model over."""
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco_daemon.rl.held_out import play_unseen
 

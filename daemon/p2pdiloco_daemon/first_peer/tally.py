@@ -17,7 +17,7 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 
 UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
-"""The rest of the chain covers the merges between the last save and a crash."""
+"""The most merges that stay unsettled. The rest of a chain covers a crash since the last save."""
 
 
 class _Settled(BaseModel):
@@ -37,7 +37,7 @@ class _Merge:
 
 
 class Tally:
-    """`tokens` and `refusals` are by peer, summed over the fragments. All calls block."""
+    """Counts `tokens` and `refusals` by peer, summed over the fragments. All calls block."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FOLDER / "tally.json"
@@ -60,7 +60,7 @@ class Tally:
         self.tokens, self.refusals = _largest(self.tokens), _largest(self.refusals)
 
     def save(self) -> None:
-        """Raises StoreError if the disk fails."""
+        """Writes the settled totals if they have changed. Raises StoreError."""
         if not self._is_saved:
             settled = self._settled
             settled.tokens, settled.refusals = _largest(settled.tokens), _largest(settled.refusals)

@@ -30,8 +30,8 @@ class ScriptAdvice:
         """The versions at which the script had no more pending steps."""
 
     def linger(self) -> Linger | None:
-        """Returns None until the loop has ended. As in any round, a part of the work in flight may
-        be lost, so the last steps count as merged if most of them are."""
+        """Returns how long the script should stay, or None until its loop has ended. The last steps
+        count as merged if most of them are, since any round may lose some work in flight."""
         node = self._node
         if (before := node.at_loop_end) is None:
             return None
@@ -46,8 +46,8 @@ class ScriptAdvice:
         return Linger(self._linger_s)
 
     def _is_passed_on(self) -> bool:
-        """Whether the merges would outlast this node: the first peer has them, or without one
-        another member. In gossip the first peer lags."""
+        """Whether the first peer has the last merges. Without one, or in gossip, where it lags,
+        another member will do."""
         node, versions = self._node, self._last_versions
         heard = [h for _, h in node.membership.recent_heartbeats(node.now)]
         first_peers = [h for h in heard if h.is_observer and not node.config.gossip]

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 NUM_PROMPTS, PROMPT_CHARS_MAX = 3, 500
 """With their answers, they fit a screen."""
 PROMPTS_LOOKED_AT = 32
-"""Enough to find some that differ."""
+"""The prompts that are searched for distinct ones."""
 ANSWERS_S = 45.0
-"""For all answers of one model, so that the owner waits at most a minute and a half."""
+"""The time for all answers of one model, so that the owner waits at most 90 s for both."""
 
 
 def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
-    """Widens a base in 16 bits once and not for each token, if that leaves ample memory."""
+    """Returns a model's answers. A 16-bit base is widened only once, if there is ample memory."""
     distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
     prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
     has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))

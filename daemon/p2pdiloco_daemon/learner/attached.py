@@ -27,7 +27,7 @@ from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
 from p2pdiloco_daemon.system.processes.supervisor import READ_BYTES, kept_alive
 
 UNREAD_BYTES_MAX = 1 << 20
-"""A script that takes no steps reads no commands. After so many it must attach again."""
+"""The most unread commands before an idle script is dropped, and must attach again."""
 
 KEPT_BYTES_MAX = 1 << 30
 """Shared memory up to this size stays allocated between transfers. Faulting it in again takes the
@@ -114,10 +114,10 @@ class AttachedLearner(Learner):
             self._script.writer.transport.abort()
 
     async def score(self, anchors: Sequence[Vector]) -> None:
-        """A script has no held-out set that the daemon knows of."""
+        """Returns None, since the daemon knows of no held-out set of a script."""
 
     def limit(self, tokens: int | None) -> None:
-        """A script never waits, and steps that are taken anyway had better count."""
+        """Does nothing: a script cannot wait, so its steps had better count."""
 
     def _has_model(self) -> bool:
         return self._anchors() is not None

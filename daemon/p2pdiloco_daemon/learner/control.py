@@ -12,8 +12,8 @@ from p2pdiloco_daemon.learner.stopwatch import Clock
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 
 REPORT_PERIOD_S = 0.2
-"""Each message wakes the daemon, on a busy machine in place of the learner (0.4 ms measured); and a
-GPU that makes hundreds of steps a second must not keep it awake."""
+"""The shortest time between two `StepsDone`. Each wakes the daemon, which costs a busy machine's
+learner 0.4 ms, and a GPU may make hundreds of steps a second."""
 
 READ_BYTES = 1 << 16
 

@@ -1,4 +1,4 @@
-"""The time that a score may take, from the times that were measured."""
+"""Sets the timeout of a score from measured times."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -22,7 +22,7 @@ class ScoreDeadline:
 
     @asynccontextmanager
     async def applied(self) -> AsyncIterator[None]:
-        """Raises P2PDilocoError if the block takes too long."""
+        """Times the block, and raises P2PDilocoError if it exceeds the deadline."""
         now, allowed_s = asyncio.get_running_loop().time, self.seconds
         started = now()
         try:

@@ -23,8 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 def choose_device(wanted: str) -> str:
-    """A torch device name; `auto` is a GPU that works, if any. Raises UserError if this machine
-    lacks it."""
+    """Returns a torch device name; for `auto` a GPU that works, if any. Raises UserError."""
     available, unusable = available_devices(), unusable_gpus()
     if wanted == "auto":
         gpus = [name for name in available if name != "cpu" and _indexed(name) not in unusable]
@@ -133,7 +132,7 @@ def _indexed(device: str) -> str:
 
 
 def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
-    """The device of each rank, for the value of `--devices`. UserError says what is wrong."""
+    """Returns each rank's device for the value of `--devices`. Raises UserError."""
     try:
         devices = _named_devices(wanted.lower(), num_gpus)
         _require_one_learner(devices, num_gpus)

@@ -58,7 +58,7 @@ def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
 
 
 def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: bool) -> LocalModel:
-    """This rank's trainer. The ranks take turns, so that the host holds one whole model at most."""
+    """Builds this rank's trainer. Ranks take turns, so the host holds one whole model at most."""
     for turn in range(dist.get_world_size()):
         if turn == dist.get_rank():
             model = task.model(fit.precision, "cpu" if is_sharded else device)
@@ -116,7 +116,7 @@ class Group(LocalFragments):
         return self._evaluated(self._evaluator.score)
 
     def answers(self) -> Answers | None:
-        """Shards give none, since each rank would end an answer by its own clock."""
+        """Returns rank 0's answers. Shards give none: each would end an answer by its own clock."""
         return None if self._is_sharded else self._evaluator.answers()
 
     def predictions(self) -> bytes:

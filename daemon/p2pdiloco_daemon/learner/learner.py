@@ -216,7 +216,7 @@ class _Scoring:
 def running_learner(
     options: LearnerOptions, on_event: OnEvent, executor: Executor
 ) -> AbstractAsyncContextManager["Learner"]:
-    """A learner that lives as long as the block; its events come in order, in the event loop.
+    """Runs a learner process during the block. Its events come in order, on the event loop.
 
     `executor` copies large vectors; it should have one thread. An exception in the block or in
     `on_event` leaves as an ExceptionGroup.
@@ -228,7 +228,7 @@ def running_learner(
 
 
 class Learner(Supervisor[Command, Message]):
-    """Commands to the learner; made by `running_learner`."""
+    """Sends commands to the learner process. `running_learner` makes it."""
 
     name = "the learner process"
     module = "p2pdiloco_daemon.learner.process"
@@ -283,8 +283,8 @@ class Learner(Supervisor[Command, Message]):
     def rebase(
         self, fragment: int, version: int, start: Weights, keep: float, offered: Snapshot | None
     ) -> bool:
-        """Like `install`, but the learner goes on from start + keep * (local - offered). Without a
-        snapshot that was `offered`, the start of the last install takes its place."""
+        """Installs start + keep * (local - offered). Without an `offered` snapshot, the start of
+        the last install takes its place."""
         serial, waiting = self._serials[fragment] + 1, self._to_install.get(fragment)
         if not keep or fragment not in self._starts:  # a new process has nothing to keep
             return self._enqueue(Install(fragment, version, serial), start)
@@ -357,13 +357,11 @@ class Learner(Supervisor[Command, Message]):
         return True
 
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
-        """Asks for the local values of a fragment; answered by `Snapshot` or `SnapshotRefused`.
-        With `hold` the learner then stands still until the fragment is installed.
+        """Asks for a fragment's local values, and returns the request id.
 
-        It waits until the learner has taken all installs asked for before, holds `base_version` and
-        has made a step from there; a newer version or a newer request refuses it. The values never
-        grew from anything but the last install that was asked for when the answer comes.
-        Returns the request id.
+        `Snapshot` answers once the learner has taken all earlier installs and stepped from
+        `base_version`. A newer version, install or request gives `SnapshotRefused`. With `hold`,
+        the learner then waits until the fragment is installed.
         """
         self._set_eager(False)
         self._last_request += 1
@@ -511,7 +509,7 @@ class Learner(Supervisor[Command, Message]):
         self._on_event(message)
 
     def _note(self, message: Message) -> None:
-        """A score waits for a step. Only an adapter's base is held in fewer than 32 bits."""
+        """Updates the score's deadline and precision. Only an adapter's base has under 32 bits."""
         match message:
             case StepsDone():
                 self.score_deadline.measured(message.step_s / max(1, message.steps))
@@ -562,7 +560,7 @@ class Learner(Supervisor[Command, Message]):
                 await self._write(child, self._to_install.pop(p))
 
     async def _lend(self, child: Connection[Command], scoring: _Scoring) -> None:
-        """Takes all of `incoming` for a score. Installs wait meanwhile."""
+        """Copies a model to score into `incoming`. Installs wait meanwhile."""
         loop = asyncio.get_running_loop()
         child.installing.update(range(len(scoring.anchors)))
         for target, anchor in zip(self._memory.incoming, scoring.anchors, strict=True):

@@ -26,7 +26,7 @@ SOCKET_OWNER = "scores"
 READY, STARTING = b"1", b"0"
 BEAT_S = 0.5
 REQUEST_S = 5.0
-"""A caller sends its request at once."""
+"""The timeout for a caller's request, which it sends at once."""
 
 
 class Request(bytes, Enum):
@@ -80,6 +80,6 @@ async def lending(directory: Path) -> AsyncIterator[Lender]:
 
 
 def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
-    """Raises ValueError if the file is too short."""
+    """Maps a file of float32 values as fragments. Raises ValueError if it is too short."""
     weights = mmap.mmap(fd, 4 * sum(sizes), access=mmap.ACCESS_READ)
     return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])

@@ -26,7 +26,7 @@ from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 CHECKPOINT_PERIOD_S = 60.0
-"""A crash loses this much of Adam's history, or more where the `write_budget` spaces the writes."""
+"""The shortest time between two inner checkpoints. The `write_budget` may lengthen it."""
 MOMENTS = 2
 """A checkpoint has at most this many float32 values for each parameter."""
 
@@ -79,8 +79,8 @@ class LearnerProcess:
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
-        earned_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
-        self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, earned_s)
+        budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
+        self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, budgeted_s)
         self._next_checkpoint = clock() + self._checkpoint_period_s
         self._steps = Stopwatch(clock, queued)
         self._stalls = Stopwatch(clock, queued)

@@ -73,7 +73,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Install:
-    """`incoming[fragment]` holds this version; answered by `Installed`, until then not written."""
+    """Overwrites a fragment with `incoming[fragment]`, which must stay until `Installed`."""
 
     fragment: int
     version: int
@@ -95,7 +95,7 @@ class Install:
 
 @dataclass(frozen=True, slots=True)
 class ExpectInstall:
-    """A newer version follows as soon as the last `Install` is answered. A learner whose step is
+    """Announces an `Install` that follows the answer to the last one. A learner whose step is
     longer than a period would otherwise always be one version behind."""
 
     fragment: int
@@ -103,7 +103,7 @@ class ExpectInstall:
 
 @dataclass(frozen=True, slots=True)
 class SetEager:
-    """An eager learner sends a snapshot of every fragment after every step, as `UNREQUESTED`."""
+    """Turns on or off a snapshot of every fragment after every step, sent as `UNREQUESTED`."""
 
     eager: bool
 
@@ -124,17 +124,15 @@ class LearnerSettings:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """The tokens of this process after which it acts as if paused."""
+    """Makes the learner act as if paused once this process has trained so many tokens."""
 
     tokens: int
 
 
 @dataclass(frozen=True, slots=True)
 class EndRound:
-    """`incoming[fragment]` holds the base from which the next round starts: at the first boundary
-    after a step, `outgoing` takes the local values, which become base + share * local, this
-    version. Answered by `RoundEnded`; until then neither vector is written.
-    """
+    """Ends a gossip round after the next step: the local values go to `outgoing`, and become
+    `incoming` + share * local. Neither vector may be written until `RoundEnded`."""
 
     fragment: int
     version: int
@@ -144,9 +142,7 @@ class EndRound:
 
 @dataclass(frozen=True, slots=True)
 class Blend:
-    """`incoming[fragment]` holds what to add to the local values, if they grew from this version;
-    counters go on. Answered by `Blended`.
-    """
+    """Adds `incoming[fragment]` to local values that grew from `version`. Answered by `Blended`."""
 
     fragment: int
     version: int
@@ -166,14 +162,14 @@ class TakeSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseSnapshot:
-    """`outgoing[fragment]` was read and may be written again."""
+    """Allows the learner to write `outgoing[fragment]` again."""
 
     fragment: int
 
 
 @dataclass(frozen=True, slots=True)
 class SetPaused:
-    """A paused learner refuses a snapshot that would have to wait for a step."""
+    """Pauses or resumes. A paused learner refuses a snapshot that would have to wait for a step."""
 
     paused: bool
 
@@ -185,8 +181,7 @@ class Evaluate:
 
 @dataclass(frozen=True, slots=True)
 class ScoreIncoming:
-    """All of `incoming` holds a model to score. Answered by `IncomingScored`; until then the
-    learner has those vectors to itself."""
+    """Scores the model in `incoming`, which the learner owns until `IncomingScored`."""
 
     wants_answers: bool = False
     """In place of the score."""
@@ -216,7 +211,7 @@ class Advise:
 
 @dataclass(frozen=True, slots=True)
 class Linger:
-    """How long after `LoopEnded` the script should stay; 0 once there is nothing to wait for."""
+    """Tells a script how long to stay after `LoopEnded`; 0 once there is nothing to wait for."""
 
     timeout_s: float
     is_merged: bool = False
@@ -296,9 +291,7 @@ class Installed:
 
 @dataclass(frozen=True, slots=True)
 class RoundEnded:
-    """`outgoing[fragment]` holds the values that the round ended with, after so many steps and
-    tokens; the learner has gone on with `version`. Read them, then send `ReleaseSnapshot`.
-    """
+    """Answers `EndRound`. Read the old values from `outgoing`, then send `ReleaseSnapshot`."""
 
     fragment: int
     version: int
@@ -316,7 +309,7 @@ class Blended:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotTaken:
-    """`outgoing[fragment]` holds the local values; read them, then send `ReleaseSnapshot`."""
+    """Answers `TakeSnapshot`. Read the values from `outgoing`, then send `ReleaseSnapshot`."""
 
     request_id: int
     fragment: int
@@ -351,7 +344,7 @@ class Evaluated:
 
 @dataclass(frozen=True, slots=True)
 class IncomingScored:
-    """The learner has its own values and counters again."""
+    """Answers `ScoreIncoming`. The learner has its own values and counters again."""
 
     loss: float
     """Nats per token."""
@@ -389,7 +382,7 @@ class Fitted:
 
 @dataclass(frozen=True, slots=True)
 class Remarked:
-    """A sentence for the log: the learner goes on, but not in the usual way."""
+    """A warning for the log. Training goes on."""
 
     text: str
 

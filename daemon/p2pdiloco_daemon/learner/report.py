@@ -18,7 +18,7 @@ STILL_S = 60.0
 STILL_STEPS = 20
 """A learner is stuck after both limits, which far exceed any evaluation or checkpoint."""
 SHARES_KEPT = 32
-"""The first peer fetches them after each merge, or after several if those come quickly."""
+"""The newest results that are kept, for the first peer to fetch after one or several merges."""
 REWARD = "reward/training"
 
 

@@ -1,7 +1,6 @@
-"""The speed of a learner that waits for rollouts.
+"""Measures the speed of a learner that waits for rollouts.
 
-Its steps come in bursts, and one on groups whose rewards all tie takes microseconds. So the speed
-is taken by the clock, not from the time of the steps.
+It uses elapsed time: steps come in bursts, and one without any advantage takes microseconds.
 """
 
 from collections import deque

@@ -110,7 +110,7 @@ class MemoryEstimate:
 
 @dataclass(frozen=True, slots=True)
 class WriteCache:
-    """What a node holds in memory to spare its disk, beyond its `MemoryEstimate`."""
+    """The memory that a node uses to save disk writes, beyond its `MemoryEstimate`."""
 
     holds_states: bool
     """Whether it needs no scratch files."""
@@ -120,7 +120,7 @@ class WriteCache:
 
 
 def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache:
-    """Chooses the most that fits. Scratch files go first, since they write most by far."""
+    """Returns the largest cache that fits. It first avoids scratch files, which write most."""
     usable = USABLE_SHARE * spare_bytes
     states = sum(num_bytes for num_bytes in _buffers(spec) if _is_paged(spec, num_bytes))
     if (everything := states + _deferred_bytes(spec)) <= usable:

@@ -97,8 +97,8 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
 def write_cache_to_join(
     spec: RunSpec, options: NodeOptions, limit_bytes: int | None, threads: int = 1
 ) -> WriteCache:
-    """Takes what is free and within the limit. A learner on the CPU keeps room for its fastest fit,
-    and any other for the moments that it saves. Blocks."""
+    """Sizes a member's cache from the memory that is free and within the limit. It leaves a CPU
+    learner room for its fastest fit, and any other for the moments that it saves. Blocks."""
     assert spec.genesis
     needs, wanted = memory_to_join(spec, options), options.preferences
     fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=threads), wanted)
@@ -112,7 +112,7 @@ def write_cache_to_join(
 
 
 def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
-    """Leaves room for the scorer, and for a model that is scored, its copy and the best. Blocks."""
+    """Sizes an observer's cache, leaving room for the scorer and three models. Blocks."""
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     scoring = scorer_bytes(spec) + 3 * weights if scores else 0

@@ -19,7 +19,7 @@ from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
-"""A donor may offer this many snapshots of a fragment; ours offer at most five."""
+"""The most snapshots of a fragment that a donor may offer. Ours offer at most five."""
 
 _Page = tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]
 
@@ -68,7 +68,7 @@ class CatchUpHandlers:
         return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
 
     async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
-        """Returns all of its records, since it may lie far behind the version asked for."""
+        """Returns the fallback's records and snapshots, if this node asks itself and has one."""
         node = self._shell.node.state
         if peer != node.me or fragment in node.going_back:
             return None
@@ -190,7 +190,7 @@ def _accuse(shell: Shell, invalid_senders: Sequence[str]) -> None:
 
 
 def unpack_page(page: RecordsPage) -> _Page:
-    """Raises PeerError unless the records are well-formed and the snapshots few."""
+    """Parses a donor's records and snapshots. Raises PeerError if malformed or too many."""
     if (num_snapshots := len(page.snapshots)) > SNAPSHOTS_MAX:
         raise PeerError(f"{num_snapshots} snapshots are too many; at most {SNAPSHOTS_MAX} are kept")
     snapshots = tuple(events.SnapshotInfo(*snapshot) for snapshot in page.snapshots)

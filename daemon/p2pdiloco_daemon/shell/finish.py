@@ -1,4 +1,4 @@
-"""Saves the final model of a finished run, sees that its owner gets it, and leaves."""
+"""Saves the final model of a finished run, serves it to the first peer, and leaves."""
 
 import asyncio
 import logging
@@ -20,9 +20,9 @@ from p2pdiloco_daemon.storage.store import Store
 
 RETRY_S = 5.0
 LAST_LOOK_S = 2.0
-"""An open status page is updated once a second, and should show the end before the node leaves."""
+"""The delay before leaving, in which an open status page can show the end."""
 ASK_S = 5.0
-"""The first peer is asked this often whether it follows the merges, and has as long to answer."""
+"""The period and the timeout of asking the first peer whether it follows the merges."""
 
 logger = logging.getLogger(__name__)
 
@@ -59,8 +59,8 @@ async def leave_when_finished(
 
 
 async def deliver(shell: NodeShell) -> None:
-    """Returns once the first peer has the final model or is found to keep none, or the run goes
-    on. The core does the serving."""
+    """Waits while the core serves the final model, until the first peer has it or keeps no model,
+    or the run resumes."""
     state = shell.node.state
     while True:
         await asyncio.sleep(ASK_S)
@@ -74,8 +74,8 @@ async def deliver(shell: NodeShell) -> None:
 
 
 async def final_model_saved(shell: NodeShell) -> None:
-    """Returns once the run is finished and its model is on disk. No later merge would repair a log
-    that a full disk has left incomplete, so this does, for as long as it takes."""
+    """Waits until the run is finished and its model is on disk. It retries failed writes without
+    limit, since no later merge will repair the log."""
     storage, num_tries = shell.storage, 0
     while await shell.finished.wait():
         held = [
@@ -99,7 +99,7 @@ async def final_model_saved(shell: NodeShell) -> None:
 
 
 async def _is_undelivered(shell: NodeShell) -> bool:
-    """Whether the first peer lacks the final model, and would take it for all that we know."""
+    """Whether the first peer lacks the final model and is not known to refuse it."""
     state = shell.node.state
     if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
         return False  # a run without orders has no observer

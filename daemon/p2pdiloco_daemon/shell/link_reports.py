@@ -23,9 +23,8 @@ logger = logging.getLogger(__name__)
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the node's uplink figure at the measured capacity, or at its share of a relay's uplink
-    if that is less. An observer does not pace its bodies by it: it serves many joiners at once, and
-    a probe may show only what one of them can take."""
+    """Keeps the core's uplink rate at the measured capacity, or its share of a relay's if lower. An
+    observer does not pace its uploads by it, since a probe may show only one joiner's limit."""
     state, now = shell.node.state, asyncio.get_running_loop().time
     uplink = Uplink() if state.config.is_observer else traffic.uplink
     measured_mb_s, share_mb_s, spared = 0.0, inf, set[str]()
@@ -36,7 +35,7 @@ async def report_uplink_capacity(
         return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
 
     def probed() -> list[str]:
-        """A probe through the relay that limits us would fill it, and tell nothing new."""
+        """Lists the peers to probe. A probe through the limiting relay would only fill it."""
         return [peer for peer in members() if peer not in spared or not measured_mb_s]
 
     def announce(mb_s: float) -> None:
@@ -81,7 +80,7 @@ def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
 
 
 async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
-    """Keeps the node's uplink figure at the recent peak of what it sent, within its cap."""
+    """Keeps the core's uplink rate at the recent peak of what was sent, within the cap."""
     state, sent_before = shell.node.state, traffic.up.total()
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)

@@ -34,7 +34,7 @@ INBOX_MAX = 512
 """Messages of peers that may wait; more are answered with 503. Our own events always find room:
 there is at most one for each action, and the learner's steps come one at a time."""
 SENDS_PER_PEER_MAX = 16
-"""Further messages to a slow peer are dropped; the next heartbeat repeats what matters."""
+"""The most messages in flight to a peer. More are dropped; heartbeats repeat what matters."""
 NOTES_KEPT = 200
 CLOCK_JUMP_S = 1.0
 _MERGE_NOTE = re.compile(r"fragment \d+( v\d+|, round \d+): ")
@@ -105,7 +105,7 @@ class NodeShell:
         self._gone.set()
 
     def _read_clock(self, now: float) -> None:
-        """Tells the core at once, since the monotonic clock stops while the machine sleeps."""
+        """Reports a jump of the wall clock to the core. The monotonic one stops during sleep."""
         state, unix_s = self.node.state, time.time()
         if state.config.by_invite and abs(unix_s - now - state.clock_offset_s) > CLOCK_JUMP_S:
             for action in self.node.handle(events.ClockRead(unix_s), now):
@@ -119,7 +119,7 @@ class NodeShell:
                 await self._gone.wait()
                 await self._all_sent.wait()
         except TimeoutError:
-            logger.info("left without telling everybody")
+            logger.info("left before all peers had been notified")
         finally:
             for task in self._running:
                 task.cancel()
@@ -130,7 +130,7 @@ class NodeShell:
         self._save_orders()
 
     def _save_orders(self) -> None:
-        """Writes the log if it differs from the file, so that a failed write is tried again."""
+        """Saves the orders if they differ from the file, so that a failed write is tried again."""
         log = self.node.state.orders
         if log and log.checksum != self._orders_saved:
             self.storage.disk.save("orders", self._write_orders, tuple(log.orders), log.checksum)
@@ -179,7 +179,7 @@ class NodeShell:
                 self.strategy.carry_out(action)
 
     def _command_learner(self, action: actions.LearnerSetting) -> None:
-        """The core repeats these for each learner that starts."""
+        """Passes a setting to the learner, if one runs. The core repeats it for a new one."""
         if self.learner is None:
             return
         if isinstance(action, actions.AmendLearner):

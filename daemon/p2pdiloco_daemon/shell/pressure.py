@@ -30,7 +30,7 @@ LOOK_S = 0.25
 LOOKS = 4
 """The pacer is updated after this many samples."""
 SPANS_KEPT = 240
-"""This is one minute of samples; answers that are reported later count as undisturbed."""
+"""One minute of samples. Answers that are reported later count as undisturbed."""
 SILENT_S = 10.0
 """A local server that reports nothing for this long counts as gone."""
 ANSWERS_MAX = 1000
@@ -69,12 +69,9 @@ _REPORT = TypeAdapter(ServedReport)
 
 
 class ServedLog:
-    """Keeps what was reported until the pacer is told. `busy` is how many seconds of answers were
-    given per second.
-
-    Reports come about once a second, and the pacer is told as often, but not in step: a second
-    without a report is as busy as the last one with one.
-    """
+    """Buffers a local server's reports for the pacer. `busy` is its seconds of answering per
+    second. Reports and reads are not in step, so a read without a new report repeats the last
+    rates."""
 
     def __init__(self) -> None:
         self._target_s = self._load = 0.0
@@ -141,7 +138,7 @@ class SyncSpans:
 
 
 class Processors:
-    """Share of this machine's processors that other programs use."""
+    """Measures the share of this machine's processors that other programs use."""
 
     def __init__(self) -> None:
         self._own = psutil.Process()
@@ -226,7 +223,7 @@ async def measure_machine(
 def _own_answers(
     rollouts: Serves, spans: SyncSpans, told_at: float, now: float, target_s: float | None
 ) -> Served | None:
-    """The worker stalls while it installs merged weights, so that counts as part of a sync."""
+    """Returns the rollout worker's completions. Its installs of weights count as syncs."""
     while rollouts.installs:
         spans.add(*rollouts.installs.popleft())
     own = rollouts.completions.since_last(now, now - told_at, spans.overlap, target_s)

@@ -26,7 +26,7 @@ LOOK_S = 1.0
 DUTY_CYCLE = 0.02
 """The share of the time that samples may take, so a large model is sampled less often."""
 DECAY_MIN = GROWTH**4
-"""An end that is closer than this factor to the last sample leaves no time for a decay."""
+"""The least ratio of the run's end to the last sample that leaves time for a decay."""
 
 logger = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
 from p2pdiloco_daemon.storage.scratch import Scratch, is_large
 
 STATE_CHUNKS_IN_FLIGHT_MAX = 8
-"""This bounds all downloads of states together. Merges have other slots: in one queue, each would
-wait for two dozen chunks, 40 s at 5 Mbit/s, and the fragments that are held would fall behind."""
+"""The limit for all downloads of states together. Merges have their own: in one queue, each would
+wait for two dozen chunks, 40 s at 5 Mbit/s, and the other fragments would fall behind."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartialDownload:
-    """A state that is being fetched, or was when the donors failed or this node died."""
+    """A state whose download is running or was interrupted."""
 
     part: PartInfo
     body: Download

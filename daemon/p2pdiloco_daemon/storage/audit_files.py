@@ -21,7 +21,7 @@ BATCHES_MAX = 3 * ROLLBACK_MAX
 """Per fragment: for each version that can still be undone, our contribution, our group's and the
 inputs of our merge. Rounds that are reopened again and again push older ones out."""
 RECENT_BYTES_MAX = 2 << 30
-"""Beyond this the oldest recent files go, but never those that were added last."""
+"""The most bytes of recent payloads. The oldest are dropped first, and the newest never."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

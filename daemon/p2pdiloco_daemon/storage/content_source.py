@@ -8,7 +8,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 
 class NodeContent:
-    """A `p2pdiloco_bootstrap.http.peer_api.ContentSource`."""
+    """Answers peers' requests; see `p2pdiloco_bootstrap.http.peer_api.ContentSource`."""
 
     def __init__(self, signed_spec: bytes, node: Node, storage: NodeStorage) -> None:
         self._signed_spec = signed_spec

@@ -1,4 +1,4 @@
-"""The disk thread, which runs all blocking file access in order.
+"""Runs all blocking file access in one thread, in order, and defers writes that are over budget.
 
 Nobody waits for a `save`. If it fails, training continues and the status page shows the error until
 the same item is saved.
@@ -62,7 +62,7 @@ class DiskQueue:
         return self._num_waiting >= WRITES_WAITING_MAX // 2
 
     async def run(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Runs file access in the disk thread, after all that was asked for before."""
+        """Runs file access in the disk thread, after all that is queued."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._disk, lambda: call(*args, **kwargs))
 
@@ -100,7 +100,7 @@ class DiskQueue:
             await self.run(write)
 
     async def written(self, merge: Future[None]) -> None:
-        """Returns when a merge is on disk, or the disk has refused it or is too slow."""
+        """Waits until a merge is on disk, or the write has failed or timed out."""
         if merge.done() or self._is_slow:
             return
         try:

@@ -25,7 +25,7 @@ OFFERS_KEPT = 2
 replaced may still commit the one before the newest."""
 
 OFFERS_NAMED_MAX = 256
-"""After this many offers for one version, none is trusted any more."""
+"""The most offers for one version that are tracked. Later ones reset the buffer if merged."""
 
 OfferName: TypeAlias = tuple[RoundId, int]
 """A round and our tokens in it, by which a record names an offer."""

@@ -1,10 +1,8 @@
-"""The model to which a node goes back if another member's lone work fails its check.
+"""Pins the current model, so that the node can revert to it if lone work fails its check.
 
-It is a second store, in DIR/fragments/fallback. Its files are hard links to those of the log, which
-are never changed in place, so it costs no write. A state that the log has not reached stays in
-memory. The folder appears and vanishes by a rename, and a `Store` that finds it starts from it.
-
-All calls block, and are made in the disk thread.
+The fallback is a second store, in DIR/fragments/fallback. Its files are hard links to the log's, so
+it costs no write. A state that the log has not reached stays in memory. The folder appears and
+vanishes by a rename, and a `Store` that finds it starts from it. All calls block.
 """
 
 import shutil
@@ -47,7 +45,7 @@ class Fallback:
         return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
 
     def _pin(self, held: FragmentCheckpoint, kept: Store) -> bool:
-        """Returns whether `kept` leads to the state. It gets at least an earlier one."""
+        """Links the log into `kept`, and returns whether it reaches the state."""
         p = held.state.fragment
         self._store.link_log(p, _packed(held), kept)
         if not kept.snapshots(p):
@@ -61,7 +59,7 @@ class Fallback:
         self._log.charge(state.fragment, kept.num_bytes_written - before)
 
     def flush(self) -> None:
-        """Writes the states that are only in memory, beside the budget. Raises StoreError."""
+        """Writes the states that are only in memory, outside the budget. Raises StoreError."""
         for p, held in list(self._unwritten.items()):
             try:
                 self._write(held, self._open(self._store.directory / FALLBACK))
@@ -70,8 +68,8 @@ class Fallback:
             del self._unwritten[p]
 
     def drop(self) -> None:
-        """Ends the pin. If the disk has refused a rollback, the log still has the void lineage, and
-        the fallback takes its place. Raises StoreError."""
+        """Removes the fallback. It first replaces each log whose rollback could not be written.
+        Raises StoreError."""
         self._kept, self._records, self._unwritten = None, {}, {}
         self._store.end_fallback(restored=self._log.rolled_back)
 
@@ -84,7 +82,7 @@ class Fallback:
         return self._records[fragment], tuple(self._kept.snapshots(fragment))
 
     def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
-        """Raises StateDamagedError."""
+        """Returns a state of the fallback, or None. Raises StateDamagedError."""
         if (held := self._unwritten.get(fragment)) and held.state.digest == digest:
             verify_digest(held.state)
             return held.state

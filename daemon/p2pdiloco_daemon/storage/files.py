@@ -118,7 +118,7 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
 
 @contextmanager
 def locked_scratch(parent: Path, prefix: str) -> Iterator[Path]:
-    """An empty folder in a temporary one, which is locked for as long as this process uses it."""
+    """Yields an empty temporary folder, which is locked while this process uses it."""
     with (
         TemporaryDirectory(prefix=prefix, dir=parent) as scratch,
         Path(scratch, "lock").open("wb") as lock,

@@ -30,7 +30,7 @@ def built_path(directory: Path, fragment: int) -> Path:
 def take_built(
     directory: Path, fragment: int, size: int, digest: str | None
 ) -> FragmentState | None:
-    """Removes the file that the member has built, and returns its state if `digest` is asked for.
+    """Deletes the version 0 that this member has built, and returns it if `digest` is given.
     Blocks."""
     path = built_path(directory, fragment)
     try:
@@ -56,7 +56,7 @@ def write_genesis(
 
 
 def genesis_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
-    """The first weights of the run, checked against its digests."""
+    """Returns the run's initial weights, checked against its digests."""
     assert spec.genesis, "a draft has no weights yet"
     return [
         unpack_state(genesis_path(directory, p.index).read_bytes(), p.index, p.size, digest).anchor

@@ -23,7 +23,7 @@ KEPT = (
 KEPT_BY_FIRST_PEER = (
     *("listen", "port", "announce", "relay", "status_port", "no_evaluate", "no_follow"),
 )
-"""The same for `bootstrap`."""
+"""The options of `bootstrap` that are saved."""
 
 _DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
 

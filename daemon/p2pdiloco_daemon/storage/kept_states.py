@@ -80,7 +80,7 @@ class KeptStates:
         return sorted(found, key=lambda state: state.taken_at)
 
     def write(self, kept: KeptState, checkpoint: Checkpoint) -> None:
-        """Raises StoreError if the disk fails, and then leaves nothing behind."""
+        """Saves a state. Raises StoreError if the disk fails, and then leaves nothing behind."""
         folder = self.folder / str(kept.version)
         try:
             with disk_access(folder):
@@ -100,7 +100,7 @@ class KeptStates:
         write_whole(path, kept.model_dump_json().encode(), ())
 
     def keep_only(self, states: Sequence[KeptState]) -> None:
-        """Removes all others, and what a crash has left half-written."""
+        """Removes all other states, and any that a crash has left half-written."""
         names = {str(state.version) for state in states}
         for folder in self.folder.glob("*/"):
             if folder.name.isdecimal() and folder.name not in names:
@@ -116,7 +116,7 @@ class KeptStates:
     def page(
         self, fragment: int, target: Target
     ) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
-        """Returns what a donor that holds the target would offer."""
+        """Returns the records and the snapshot of a rollback's target, as a donor would."""
         for kept in self.listed():
             if kept.targets[fragment] == target:
                 with logging_store_errors():

@@ -1,10 +1,8 @@
 """Writes this node's lineage to the store, and replays it after a restart.
 
-Writes keep to the `write_budget`. A merge that it does not allow stays in memory, as do the later
-ones and the snapshots that donors share, until a snapshot of the newest state has been earned. The
-disk always holds a valid log, which may end earlier than the lineage.
-
-All calls block.
+A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
+the budget allows a snapshot of the newest state. So the log on disk is always valid, but may end
+early. All calls block.
 """
 
 import logging
@@ -44,7 +42,7 @@ is cheaper than fetching a snapshot. A joiner downloads one period at most besid
 LOG_MERGES_MAX = PERIODS_PER_STATE * SPARSE_SNAPSHOT_PERIODS[-1]
 """The most merges that a restart replays."""
 SHARE_FLOOR_BYTES = 1 << 18
-"""A fragment's share of the budget counts this beside its state: its records weigh as much."""
+"""Added to a fragment's size when the budget is divided, to allow for its records."""
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +97,7 @@ class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
     def __init__(self, store: Store, replica: Replica, disk: DiskQueue) -> None:
-        """In a robust run, the log reaches back `ROLLBACK_MAX` merges."""
+        """Opens the logs. In a robust run, each reaches back `ROLLBACK_MAX` merges."""
         self._store = store
         self._depth = ROLLBACK_MAX if replica.is_robust else 0
         self._keeps_budget = disk.keeps_budget
@@ -116,7 +114,7 @@ class LineageLog:
 
     @property
     def num_unsaved(self) -> int:
-        """The merges that a crash would take from this node. Any thread may ask."""
+        """The number of merges that are only in memory. Any thread may read it."""
         behind = ((each.newest, each.saved_version) for each in self._deferred)
         return sum(newest[0].version - saved for newest, saved in behind if newest)
 
@@ -158,8 +156,8 @@ class LineageLog:
     def extend(
         self, state: FragmentState, record: Record, payload: Buffer, is_leased: bool = False
     ) -> None:
-        """Logs the merge that led to `state`. A lease outlasts what memory holds, so under one all
-        merges are written, beside the budget."""
+        """Logs the merge that led to `state`. While a peer holds a lease, merges are written
+        whatever the budget, since a lease outlasts what memory holds."""
         p, deferred = state.fragment, self._deferred[state.fragment]
         if switch := self._switches.get(p):
             switch.records[record.version] = record
@@ -188,7 +186,7 @@ class LineageLog:
         self.charge(fragment, self._store.num_bytes_written - before)
 
     def charge(self, fragment: int, num_bytes: int) -> None:
-        """Takes a write from the fragment's budget. If it was not earned, later ones wait."""
+        """Charges a write to the fragment's budget. An overdraft delays later ones."""
         self._deferred[fragment].bucket.spend(num_bytes)
 
     def _save_merge(self, record: Record, payload: Buffer) -> None:
@@ -292,7 +290,7 @@ class LineageLog:
             deferred.bucket.spend(num_bytes)
 
     def flush(self, fragment: int, leased: Sequence[int]) -> None:
-        """Brings the disk up to date, beside the budget."""
+        """Writes the fragment's deferred state and average, outside the budget."""
         if fragment not in self._switches:
             if newest := self._deferred[fragment].newest:
                 self._save_newest(*newest, leased)
@@ -327,7 +325,7 @@ class LineageLog:
     def state_part(
         self, fragment: int, version: int, digest: str, leased: Sequence[int]
     ) -> FilePart | None:
-        """Locates a snapshot for a reader. One in memory is written first, beside the budget."""
+        """Locates a snapshot for a reader. One in memory is written first, outside the budget."""
         if fragment not in self._switches and self.held_state(fragment, version, digest):
             with logging_store_errors():
                 held = self._deferred[fragment].snapshots[version]
@@ -348,7 +346,7 @@ def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Ch
 
 
 def snapshot_period(state_bytes: int, payload_bytes: int) -> int:
-    """The number of sparse merges of this size between two snapshots."""
+    """Returns the number of sparse merges of this size between two snapshots."""
     num_merges = state_bytes // (PERIODS_PER_STATE * payload_bytes)
     fitting = (period for period in SPARSE_SNAPSHOT_PERIODS if period <= num_merges)
     return max(fitting, default=SPARSE_SNAPSHOT_PERIODS[0])
@@ -376,7 +374,9 @@ def replay(
             chain.append(record)
     except PeerError as error:
         p = stored.state.fragment
-        logger.warning("fragment %d: on disk nothing follows v%d: %s", p, chain.version, error)
+        logger.warning(
+            "fragment %d: the replay of the log stops at v%d: %s", p, chain.version, error
+        )
     return chain
 
 
@@ -385,7 +385,7 @@ def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer)
     record = unpack_record(merge.record)
     check_record(record, run_id, signer)
     if record.version != chain.version + 1 or record.parent != chain.digest:
-        raise PeerError(f"{describe(record)} is of another lineage")
+        raise PeerError(f"{describe(record)} does not continue the chain")
     return record
 
 
@@ -393,12 +393,12 @@ def _replay_merge(replica: Replica, record: Record, payload: Buffer) -> None:
     """Applies a merge. Raises PeerError unless it leads to the state that its record names."""
     state = replica.follow(record, payload)
     if state.digest != record.state_digest:
-        raise PeerError(f"{describe(record)} leads to another state than its record says")
+        raise PeerError(f"{describe(record)} does not give the state digest in its record")
     replica.put(state)
 
 
 def _chain_at(stored: StoredFragment, run_id: str, genesis_digest: str, signer: Signer) -> Chain:
-    """The chain that ends at a stored snapshot; PeerError if its record does not vouch for it."""
+    """Returns the chain that ends at a snapshot. Raises PeerError unless its record is valid."""
     if stored.record is None:
         if stored.state.digest != genesis_digest:
             raise PeerError("its version 0 is not this run's genesis")
@@ -406,17 +406,14 @@ def _chain_at(stored: StoredFragment, run_id: str, genesis_digest: str, signer: 
     record = unpack_record(stored.record)
     check_record(record, run_id, signer)
     if record.state_digest != stored.state.digest:
-        raise PeerError(f"its snapshot of v{record.version} is not what the record says")
+        raise PeerError(f"its snapshot of v{record.version} does not match its record")
     lineage = _connected_to(record, stored.earlier)
     return Chain(lineage[0].version - 1, lineage[0].parent, lineage)
 
 
 def _connected_to(record: Record, earlier: Sequence[bytes]) -> list[Record]:
-    """The newest of `earlier` that lead to `record` without a break, and `record`, oldest first.
-
-    They tell what became of tokens that were merged after the ledger was last saved, and where
-    another lineage leaves ours.
-    """
+    """Returns `record` after its unbroken run of ancestors in `earlier`, oldest first. They account
+    for tokens that were merged since the ledger was saved, and locate forks."""
     connected = [record]
     with suppress(PeerError):  # what does not read ends the chain as well
         for packed in reversed(earlier[-(RECORDS_KEPT - 1) :]):

@@ -1,4 +1,4 @@
-"""Tells whether and where a directory's node runs, and what it owes, without a node's imports."""
+"""Reads whether a directory's node runs, its port, and whether it has delivered its model."""
 
 import fcntl
 import json
@@ -11,7 +11,7 @@ SPEC_FILE = "run.spec"
 OPTIONS_FILE = "join-options.json"
 PAGE_FILE = "node-page.json"
 UNDELIVERED_FILE = "fragments/undelivered"
-"""An empty file, while a finished node has not seen the first peer hold the final model."""
+"""An empty file that exists until the first peer is seen to have the final model."""
 
 
 def is_in_use(directory: Path) -> bool:

@@ -55,7 +55,8 @@ class NodeDirectory:
             ) from error
 
     def checked(self, packed: bytes) -> SignedSpec:
-        """Raises PeerError unless this is our run's spec, and UserError if we cannot run it."""
+        """Verifies a packed spec. Raises PeerError if it is not our run's, UserError if
+        unsupported."""
         try:
             signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
         except UnsupportedRunError as error:
@@ -82,7 +83,7 @@ class NodeDirectory:
         return port
 
     def last_free_port(self, host: str) -> int:
-        """The previous port if it is free, or else 0. Nothing is saved."""
+        """Returns the previous port if it is free, or else 0. Nothing is saved."""
         last = self._last_port()
         return last and _free_port(host, last)
 
@@ -103,7 +104,8 @@ def _free_port(host: str, port: int) -> int:
 def open_directory(
     directory: Path, invite: str | None, now: Callable[[], float] = time.time
 ) -> NodeDirectory:
-    """Opens it for the invite's run, or the one joined before. Raises UserError if they differ."""
+    """Opens a directory for the invite's run or its earlier one. Raises UserError if they
+    differ."""
     if invite is None:
         if (before := joined_run(directory)) is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
@@ -121,7 +123,7 @@ def export_command(directory: Path) -> str:
 
 
 def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | None:
-    """Reads what was joined there, if anything. Raises UserError if that is not `run_id`."""
+    """Returns the run that the directory has joined. Raises UserError if that is not `run_id`."""
     before = _read(directory / JOIN_FILE)
     if before and run_id not in (None, before.run_id):
         raise UserError(

@@ -4,10 +4,8 @@ Arithmetic and codecs run in the `worker` thread and file access in the `disk` t
 blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in
 the order that the protocol decided.
 
-A merge is announced only once it is on disk: senders await `written` first. If the disk fails or is
-too slow, the merge is announced anyway, the status page shows the error, and the next successful
-snapshot repairs the log. The same goes, without an error, for a merge that the `write_budget` does
-not allow. Only a node with the memory for that `keeps_budget`.
+Senders await `written` before they announce a merge. If the disk fails, is too slow or is over its
+`write_budget`, the merge is announced anyway, and the next snapshot repairs the log.
 
 A peer that fetches a state holds a bounded *lease* on the snapshot and the merges after it.
 """
@@ -68,8 +66,8 @@ PAYLOADS_IN_MEMORY = 2
 """Newest merge payloads of each fragment that are served without the disk. Of all large fragments
 together only the newest payload is, as long as the disk works and payloads are dense."""
 LEASE_S = 300.0
-"""After its last reader asked for a part of it, an old snapshot is kept for so long. Eight chunks
-of 1 MiB share a link of 1 Mbit/s for 67 s, and a joiner's four states take turns at each donor."""
+"""A lease ends this long after the last read. Eight chunks of 1 MiB take 67 s at 1 Mbit/s, and a
+joiner's four states take turns at each donor."""
 FAR_BEHIND = 8
 """The log always has this many merges; a peer that reads older ones gets a lease on them."""
 LEASE_MERGES_MAX = 128
@@ -179,8 +177,7 @@ class NodeStorage:
         return gradient.payload
 
     def lookahead(self, fragment: int) -> Lookahead | None:
-        """Returns the offset that every install of the held state must add: `prepare` counts on
-        it."""
+        """Returns the offset to add to the state when it is installed. `prepare` assumes it."""
         error, share = self._errors[fragment].error, self._errors[fragment].lookahead
         return Lookahead(error, share) if error and share else None
 
@@ -203,8 +200,8 @@ class NodeStorage:
         self._rounds.setdefault(round_id, OpenRound())
 
     async def add_contribution(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
-        """Checks a pulled contribution; PayloadError if it is not what it should be. Returns its
-        digest in a robust run."""
+        """Validates a pulled contribution and adds it to its round. Returns its digest in a robust
+        run. Raises PayloadError."""
         digest = await self._digest(payload)
         delta = await self.compute(self.replica.check_contribution, round_id.fragment, payload)
         if round_ := self._rounds.get(round_id):  # else it ended meanwhile
@@ -217,8 +214,8 @@ class NodeStorage:
     async def aggregate(
         self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
     ) -> Prepared:
-        """Merges what was taken in from `parts` into one contribution with their summed counters.
-        It is kept until the round is dropped."""
+        """Merges a group's contributions into one with their summed counters. It is kept until the
+        round is dropped."""
         round_ = self._round(round_id)
         round_.aggregate = await self.compute(
             make_aggregate, self.replica, round_id, round_.deltas(parts), parts, density
@@ -237,8 +234,8 @@ class NodeStorage:
         norm_limit: float = 0.0,
         rate: float | None = None,
     ) -> Merge:
-        """Merges what was taken in from `parts`, weighted by their counters, and applies it.
-        A sparse result is cut to `density`, by default the `merge_density` of the spec's."""
+        """Merges the contributions of `parts`, weighted by their counters, without committing. A
+        sparse result is cut to `density`, by default the spec's `merge_density`."""
         round_ = self._round(round_id)
         round_.merge = await self.compute(
             make_merge,
@@ -278,7 +275,7 @@ class NodeStorage:
         return digest
 
     async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
-        """Compares a valid merge with our contribution, if it lists one."""
+        """Returns the cosine between a valid merge and our contribution, if it lists one."""
         own, p = self._contributions.get(record.fragment), record.fragment
         if not (own and own.round.version == record.version and record.tokens_of(self.me)):
             return None
@@ -312,11 +309,11 @@ class NodeStorage:
         before: Weight | None,
         rolls_back: bool = False,
     ) -> None:
-        """Holds a state that was fetched, or read from disk to replace a damaged one.
+        """Makes a snapshot the current state.
 
-        `vouching` are the records that lead to it, `following` those that will be applied to it,
-        `before` the weight of the lineage that was held, if any. That lineage stays on disk until
-        it is outweighed, unless this `rolls_back`.
+        `vouching` are the records that lead to it, and `following` those to apply next. `before` is
+        the weight of the old lineage, which stays on disk until it is outweighed, unless this
+        `rolls_back`.
         """
         self.replica.put(state)
         self._errors[state.fragment] = ErrorBuffer()  # the state may contain an offer of ours
@@ -369,12 +366,12 @@ class NodeStorage:
         self._newest_write = self.disk.save(name, self.log.snapshot_own, state, leased)
 
     async def written(self) -> None:
-        """Returns when the merges that are held are on disk, put off, or refused by the disk."""
+        """Waits until the current merges are on disk or deferred, or their write has failed."""
         if self._newest_write:
             await self.disk.written(self._newest_write)
 
     def flush(self) -> None:
-        """Queues all writes that the budget has put off."""
+        """Queues all deferred writes."""
         self.disk.save_deferred(ignores_budget=True)
         self.disk.save("fallback", self.fallback.flush)
         for p in range(len(self.replica.fragments)):
@@ -399,13 +396,13 @@ class NodeStorage:
         return (SnapshotInfo(held.version, held.digest),) if held and not stored else stored
 
     async def read_merge(self, fragment: int, version: int, digest: str) -> Body | None:
-        """A merge payload to be sent. A large one is asked for in chunks and sent from its file."""
+        """Returns a merge payload to send. A large one is sent from its file."""
         if self._is_large(fragment):
             return await self._find_merge(fragment, version, digest, self.store.merge_part)
         return await self.merge_payload(fragment, version, digest)
 
     async def merge_payload(self, fragment: int, version: int, digest: str) -> Buffer | None:
-        """A merge payload, from memory or disk."""
+        """Returns a merge payload from memory or disk."""
         return await self._find_merge(fragment, version, digest, self._stored_merge)
 
     def _stored_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
@@ -500,7 +497,9 @@ class NodeStorage:
         try:
             return replay(stored, run_id, genesis_digest, signer, self.replica, keep)
         except P2PDilocoError as error:
-            logger.warning("fragment %d: what is on disk is of no use: %s", fragment, error)
+            logger.warning(
+                "fragment %d: the saved log is invalid and is ignored: %s", fragment, error
+            )
             return None
 
     def save_json(self, name: str, value: Mapping[str, Any]) -> None:

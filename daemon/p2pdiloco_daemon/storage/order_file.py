@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 
 
 def load_orders(directory: Path, run_id: str, owner: str) -> OrderLog:
-    """Returns a peer's saved log. `owner` is a public key in hex. Other peers make up for what is
-    damaged, so that is only a warning."""
+    """Returns a peer's saved orders. `owner` is a public key in hex. Damage is only logged, since
+    other peers supply what is missing."""
     log, path = empty_log(run_id, owner), directory / ORDERS_FILE
     try:
         for order in read_orders(path):

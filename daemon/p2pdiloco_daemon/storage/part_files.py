@@ -40,13 +40,13 @@ class PartInfo:
 
 
 class PartFiles:
-    """At most one arriving state in each fragment's folder."""
+    """Stores at most one partial download in each fragment's folder."""
 
     def __init__(self, folders: Sequence[Path]) -> None:
         self._folders = folders
 
     def begin(self, fragment: int, part: PartInfo) -> None:
-        """Keeps the chunks of this state from now on, and of no other state of the fragment."""
+        """Starts the files of a download, in place of the fragment's earlier one."""
         self.drop(fragment)
         notes = self._notes(fragment, part.version)
         digest = bytes.fromhex(part.state_digest)

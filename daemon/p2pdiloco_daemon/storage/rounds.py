@@ -85,7 +85,7 @@ def make_aggregate(
     parts: Sequence[Contributor],
     density: float | None,
 ) -> Prepared:
-    """One contribution with the summed counters. This belongs in the worker thread."""
+    """Merges a group into one contribution with the summed counters, in the worker thread."""
     p = round_id.fragment
     if replica.is_robust:
         payload = replica.aggregate_robustly(p, deltas, parts, density)

@@ -1,7 +1,7 @@
-"""Lets another process ask a running node to write what it has put off.
+"""Lets another process ask a running node to flush its deferred writes.
 
-A node that has put something off keeps the file DIR/fragments/unsaved. A reader renames it, and the
-node renames it back once it has written. Without the file, the disk is up to date. All calls block.
+A node with deferred writes keeps the file DIR/fragments/unsaved. A reader renames it, and the node
+renames it back after the flush. Without the file, the disk is up to date. All calls block.
 """
 
 import time
@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 
 SAVE_S = 120.0
-"""A hard disk writes the states of 3 B parameters in this time."""
+"""The timeout of a request. A hard disk writes the states of 3 B parameters in this time."""
 LOOK_S = 0.2
 
 
@@ -31,7 +31,7 @@ class SaveRequest:
         return self._request.exists()
 
     def ask(self, timeout_s: float = SAVE_S) -> bool:
-        """Returns whether the node has written in time."""
+        """Asks the node to flush, and returns whether it has in time."""
         deadline = time.monotonic() + timeout_s
         try:
             with suppress(FileNotFoundError):  # another reader has asked

@@ -1,12 +1,9 @@
-"""Large buffers that take memory only while they are used.
+"""Allocates large buffers in scratch files, for a node that is short of memory.
 
-They cost the disk a write for each merge, so only a node that is short of memory has them.
 Each is a private mapping of an unnamed file in the node's directory, so a crash leaves nothing
-behind. What is written to it is ordinary memory. `release` copies that to the file and drops the
-pages; the kernel reads them back on demand, from its cache if it had room. The file is never
-written through the mapping, so a full disk cannot raise SIGBUS: the bytes just stay in memory.
-
-All calls block.
+behind. `release` copies written pages to the file and drops them, and the kernel reads them back on
+demand. That costs a write for each merge. The file is never written through the mapping, so a full
+disk cannot raise SIGBUS: the bytes just stay in memory. All calls block.
 """
 
 import logging

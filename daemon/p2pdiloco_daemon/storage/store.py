@@ -113,13 +113,11 @@ class Store:
         is_locked: bool = False,
         has_scratch_files: bool = True,
     ) -> None:
-        """Creates what is missing, and removes what a crash left half-written. A fallback takes
-        the place of the log, whose check did not end.
+        """Opens the directory, removes half-written files, and restores a fallback if there is one.
 
-        Read-only it changes nothing, and may be opened beside the daemon that has the directory.
-        `is_locked`: the caller has the directory already, by `lock_directory`.
-
-        Raises UserError if another daemon has the directory, StoreError if it cannot be written.
+        `read_only` changes nothing, and works beside a running daemon. With `is_locked` the caller
+        holds `lock_directory`. Raises UserError if another daemon has it, and StoreError if it is
+        not writable.
         """
         assert snapshot_every >= 1 and max_snapshots >= 1
         self.directory = directory
@@ -223,8 +221,7 @@ class Store:
                     self._path(p, version, "merge").unlink()
 
     def link_log(self, fragment: int, records: Mapping[int, bytes], other: "Store") -> None:
-        """Gives `other` the files that these records made, without copying them. On a file system
-        without hard links it gets none."""
+        """Hard-links the files of these records into `other`, if the file system can."""
         p, made = fragment, {0: b"", **records}
         paths = [
             self._path(p, version, kind)
@@ -242,7 +239,7 @@ class Store:
         return bool(snapshots) and set(range(snapshots[-1] + 1, version + 1)) <= set(merges)
 
     def end_fallback(self, restored: Iterable[int]) -> None:
-        """Removes the fallback, after it has replaced the log of the fragments `restored`. That
+        """Restores the log of the fragments `restored` from the fallback, and removes that. It
         needs no free space, and can be repeated after a crash."""
         folder, unfinished = self.directory / FALLBACK, self.directory / UNFINISHED_FALLBACK
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -285,10 +282,8 @@ class Store:
         return since >= every or len(merges) < since
 
     def load(self, fragment: int) -> StoredFragment | None:
-        """The newest snapshot that reads and the merges after it; None if there is none.
-
-        Damaged files are named in the log. The caller checks records and the resulting digests.
-        """
+        """Returns the newest readable snapshot and the merges after it, or None. Damaged files are
+        logged. The caller checks the records and the resulting digests."""
         for version in reversed(self._versions(fragment, "snapshot")):
             entry = self._entry(fragment, version, "snapshot")
             state = self._state(fragment, entry) if entry else None
@@ -307,7 +302,7 @@ class Store:
         ]
 
     def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
-        """A kept state; None if that one is not here or is damaged."""
+        """Returns a saved state, or None if it is missing or damaged."""
         entry = self._entry(fragment, version, "snapshot")
         return self._state(fragment, entry) if entry and entry.digest == digest else None
 
@@ -335,7 +330,7 @@ class Store:
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
     def read_merge(self, fragment: int, version: int, digest: str) -> bytes | None:
-        """A kept merge payload; None if that one is not here or is damaged."""
+        """Returns a saved merge payload, or None if it is missing or damaged."""
         entry = self._entry(fragment, version, "merge")
         return self._payload(entry) if entry and entry.digest == digest else None
 
@@ -408,7 +403,7 @@ class Store:
         self._write(self._fragments[fragment] / "records", head, [body])
 
     def _entry(self, fragment: int, version: int, kind: str) -> Entry | None:
-        """The head of a file; None, with a warning if it is there, when it cannot be used."""
+        """Returns a file's head, or None if it is missing. A damaged one is logged too."""
         return self._read_entry(self._path(fragment, version, kind), fragment, version)
 
     def _read_entry(self, path: Path, fragment: int, version: int) -> Entry | None:

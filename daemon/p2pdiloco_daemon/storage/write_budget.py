@@ -1,7 +1,6 @@
-"""The bytes that a node may write in a day, so that it does not wear out an SSD.
+"""Limits the bytes that a node writes in a day, so that it does not wear out an SSD.
 
-Each kind of file earns its share of the budget as time passes. A write that has not been earned is
-put off, and its content stays in memory.
+Each kind of file has a share of the budget. A write that is over budget is deferred or skipped.
 """
 
 from collections.abc import Callable
@@ -19,7 +18,7 @@ LEDGER_SHARE = 0.1
 """For the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 
 CAPACITY_S = 3600.0
-"""Unused budget is kept for so long, or until it is enough for the largest write."""
+"""A bucket holds this long's worth of its share, or its largest write if that is more."""
 FILE_BYTES = 16_384
 """The metadata and journal blocks that a synced file costs beside its content."""
 
@@ -33,10 +32,8 @@ def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> f
 
 
 class TokenBucket:
-    """A token bucket for one share of the budget. Only one thread may `spend`.
-
-    It starts full, less two of its largest writes, which is what a node's start takes.
-    """
+    """Rate-limits the writes of one share of the budget. Only one thread may `spend`. It starts
+    full, less two of its largest writes, which a node's start takes."""
 
     def __init__(
         self, share: float, largest_bytes: int, clock: Clock, limit: int | None = None
@@ -50,6 +47,6 @@ class TokenBucket:
         return self._clock() - self._empty_at >= self._seconds_for(num_bytes)
 
     def spend(self, num_bytes: int) -> None:
-        """Takes the bytes that were written. What has not been earned delays the next write."""
+        """Charges a write. An overdraft delays the next one."""
         since = max(self._empty_at, self._clock() - self._capacity_s)
         self._empty_at = since + self._seconds_for(num_bytes)

@@ -86,7 +86,7 @@ class GossipHandlers(StrategyHandlers):
             self._shell.post(events.RoundCut(action.fragment, action.round))
 
     async def _finish(self, action: actions.FinishRound) -> None:
-        """Without a Mix2 the learner continues by itself; with one it waits for the new state."""
+        """Ends a round. The learner continues by itself, or after a Mix2 from the new state."""
         p, version, learner = action.fragment, action.version, self._shell.learner
         with self._reporting_failure(action):
             if action.outers is None:

@@ -23,7 +23,7 @@ from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Swap, 
 
 
 class GossipOuterStep:
-    """A round ends by `continuation` and `finish`, or with a Mix2 by `cut` and `finish_cut`."""
+    """Ends a round by `continuation` and `finish`, or with a Mix2 by `cut` and `finish_cut`."""
 
     def __init__(self, replica: Replica, vectors: Vectors, settings: MixSettings) -> None:
         self._replica = replica
@@ -104,7 +104,7 @@ class GossipOuterStep:
         assert wire
         theirs = self._vectors.offered(MixId(action.fragment, 0, "local")).payloads
         if not theirs.keys() >= action.starts.partners.keys():
-            raise StaleBaseError(f"the last mix of fragment {action.fragment} is kept no more")
+            raise StaleBaseError(f"the last mix of fragment {action.fragment} is incomplete")
         payloads = {**theirs, self._settings.me: encode(state.anchor, wire)}
         members = sorted([self._settings.me, *action.starts.partners])
         mean = np.zeros(state.anchor.size, np.float32)

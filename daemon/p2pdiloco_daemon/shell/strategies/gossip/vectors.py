@@ -113,7 +113,7 @@ class Swap:
     density: float | None = None
 
     def exchanged(self) -> dict[PeerId, Exchanged]:
-        """A partner may have fetched ours before our restart; `own` then stands in for that."""
+        """Returns each partner's vector, and ours as it decoded it (after a restart, `own`)."""
         return {
             peer: Exchanged(theirs, self.arrived.get(peer, self.own))
             for peer, theirs in self.theirs.items()
@@ -200,9 +200,8 @@ class Vectors:
     async def take(
         self, mix: MixId, peer: PeerId, vector: MixVector, held: tuple[int, Vector] | None
     ) -> None:
-        """Decodes and checks a partner's vector; PayloadError if it is not what it should be.
-        `held` is what it was told that we hold: it may be kept no more.
-        """
+        """Decodes and validates a partner's vector, or raises PayloadError. `held` is the base that
+        the request named, which may have been evicted since."""
         p, base = mix.fragment, held[1] if held and vector.held is not None else None
         theirs = await self._storage.compute(self._decode, mix, vector.payload, base)
         if (swap := self._swap(mix)) and self._last_wire(mix):
@@ -220,7 +219,7 @@ class Vectors:
         """Returns the swap of this mix. Raises StaleBaseError if its state has been replaced."""
         if swap := self._swap(mix):
             return swap
-        raise StaleBaseError(f"the values of {mix} are kept no more")
+        raise StaleBaseError(f"the values of {mix} have been replaced")
 
     def _encode(self, swap: Swap, peer: PeerId, held: int | None) -> Coded:
         mix, settings = swap.mix, self._settings

@@ -59,7 +59,7 @@ class Audits:
         post(events.MergeAudited(record, flaw))
 
     def _is_owed(self, action: actions.AuditMerge) -> bool:
-        """Whether the synchronizer was asked, and should still have had the inputs."""
+        """Whether the synchronizer was asked for the inputs, and was obliged to have them."""
         record = action.record
         register = self._shell.node.state.registers[record.fragment]
         age = max(register.version, register.newest_seen) - record.version

@@ -10,7 +10,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 
 DEADLINE_S = 600.0
-"""For the model to be whole. Whoever scores it has a deadline that follows its own speed."""
+"""The longest wait for a whole model. The score has a deadline of its own."""
 LOOK_S = 0.05
 
 

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.shell.strategies.quorum.checks import Checks
 
 class QuorumHandlers(StrategyHandlers):
     def __init__(self, shell: Shell, shares_data: bool = True) -> None:
-        """`shares_data`: all members train on the same data."""
+        """Sets up the handlers. With `shares_data`, all members train on the same data."""
         super().__init__(shell)
         self._screener = Screener(shell, shares_data)
         self._audits = Audits(shell)
@@ -183,7 +183,7 @@ class QuorumHandlers(StrategyHandlers):
 
 
 class Screener:
-    """It screens one round at a time and skips the rest, so it holds one round's payloads."""
+    """Screens contributions for outliers. It skips rounds while busy, to bound its memory."""
 
     def __init__(self, shell: Shell, shares_data: bool) -> None:
         self._shell = shell
@@ -192,7 +192,7 @@ class Screener:
         self._responses = [Responses(SystemRandom()) for _ in shell.storage.replica.fragments]
 
     def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
-        """Returns at once. It abstains in rl, where an honest step may have no gradient, and for
+        """Starts screening a round. It skips rl, where an honest step may have no gradient, and
         buffers, whose change follows the data and not the steps."""
         fragment = self._shell.storage.replica.fragments[action.round.fragment]
         abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
@@ -204,7 +204,7 @@ class Screener:
     async def _screen(
         self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]
     ) -> None:
-        """Each payload is a job of its own, so that merges get the worker thread in between."""
+        """Computes the findings in one job per payload, so that merges can run in between."""
         compute, node, parts = self._shell.storage.compute, self._shell.node.state, action.parts
         try:
             sizes = [await compute(size_of, delta) for delta in deltas]
