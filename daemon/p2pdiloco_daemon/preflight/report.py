@@ -12,12 +12,12 @@ from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
-from p2pdiloco_daemon.limits.estimates import disk_relief, saved_bytes, scratch_bytes
+from p2pdiloco_daemon.limits.estimates import disk_relief, save_period_s, scratch_bytes
 from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, LINEAGE_SHARE, seconds_to_earn
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 CLASSES_SHOWN = 12
 """`check --json` lists all."""
@@ -107,7 +107,7 @@ class Writes(BaseModel):
         scratch = f", and up to {decimal(self.scratch_bytes)} of scratch files in each period"
         return [
             f"writes: at most {budget} a day, if {memory} more of memory are free",
-            f"the model is then saved at least every {period}",
+            f"a crash of all nodes can then lose {period} of training; `--writes` sets the limit",
             f"with less memory it writes every merge{scratch if self.scratch_bytes else ''}",
         ]
 
@@ -238,7 +238,7 @@ def writes_of(spec: RunSpec) -> Writes:
     return Writes(
         budget_bytes_per_day=BYTES_PER_DAY,
         memory_bytes=round(disk_relief(spec).num_bytes / USABLE_SHARE),
-        save_period_s=max(1.0, seconds_to_earn(saved_bytes(spec), LINEAGE_SHARE)),
+        save_period_s=save_period_s(spec),
         scratch_bytes=scratch_bytes(spec),
     )
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.recipes import with_defaults
@@ -17,6 +18,7 @@ from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco_daemon.limits import estimates, resources
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.preflight.report import writes_of
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
 from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
 
@@ -152,3 +154,10 @@ def test_sharding_fits_a_model_that_no_single_gpu_holds(
     with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
         join(tmp_path, "cuda:0", more_devices=("cuda:1",))
     join(tmp_path, "cuda:0", more_devices=("cuda:1",), is_sharded=True)
+
+
+def test_check_says_what_a_crash_of_all_can_lose_and_a_limit_shortens_it() -> None:
+    writes = writes_of(spec := with_defaults(SPEC))
+    assert writes.save_period_s == pytest.approx(86_400 * 8 * NUM / 30e9)
+    assert f"can then lose {duration(writes.save_period_s)} of training" in writes.lines()[1]
+    assert estimates.save_period_s(spec, 500 * 10**9) == pytest.approx(writes.save_period_s / 10)
