@@ -21,8 +21,8 @@ from benchmarks.convergence.adapter_cells import (
     AdapterCell,
     Alone,
 )
-from benchmarks.convergence.tasks_runs import install
-from benchmarks.convergence.tasks_text import DENSE, LENGTH, TextWorkload
+from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
+from benchmarks.convergence.workloads import install
 from benchmarks.convergence.worth_runs import FIRST_PEER, SCRATCH, until_the_end, with_settings
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_network import GOODPUT

@@ -4,9 +4,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from benchmarks.convergence.tasks import FASHION_MNIST
-from benchmarks.convergence.tasks_runs import Workload
-from benchmarks.convergence.tasks_text import DENSE, LENGTH, TextWorkload
-from benchmarks.convergence.tasks_vision import VisionWorkload
+
+from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
+from benchmarks.convergence.vision_workload import VisionWorkload
+from benchmarks.convergence.workloads import Workload
 
 TOKENS_S = 2048
 """The speed of one machine."""
@@ -51,7 +52,7 @@ class Cell:
 _TEXT = TextWorkload(DENSE)
 _WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
 _TEXT_1M = TextWorkload({**DENSE, **_WIDER, "num_attention_heads": 4, "num_key_value_heads": 4})
-_VISION = VisionWorkload(FASHION_MNIST, has_experts=False)
+_VISION = VisionWorkload(FASHION_MNIST)
 _TEXT_LADDER = {
     1: Rung(8, 1.2),
     2: Rung(4, 1.4),

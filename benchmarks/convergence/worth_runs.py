@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.convergence.tasks_runs import LEARNERS, install
+from benchmarks.convergence.workloads import LEARNERS, install
 from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S, JOBS, TOKENS_S, Cell, Job, Rung
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm

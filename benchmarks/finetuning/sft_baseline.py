@@ -7,49 +7,16 @@ import numpy as np
 import torch
 from datasets import Dataset
 from peft import LoraConfig
-from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, set_seed
+from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import SFTConfig, SFTTrainer
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
-from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, training_shards
+from p2pdiloco.spec.files import RunFiles, training_shards
 
 PACKED_EXAMPLES = 1000
 """TRL packs so many at a time."""
-
-
-def sft_trainer(
-    spec: RunSpec,
-    first: Path,
-    node_key: str,
-    steps: int,
-    fit: Fit,
-    schedule: str = "constant_with_warmup",
-) -> SFTTrainer:
-    """It gets the batches that this node would; `first` is the first peer's directory."""
-    inner = spec.inner
-    return _trainer(
-        spec,
-        first,
-        _stream(spec, first, node_key).next_batch(steps * inner.batch_size),
-        max_steps=steps,
-        per_device_train_batch_size=fit.micro_batch_size,
-        gradient_accumulation_steps=inner.batch_size // fit.micro_batch_size,
-        gradient_checkpointing=fit.gradient_checkpointing,
-        learning_rate=inner.learning_rate,
-        lr_scheduler_type=schedule,
-        warmup_steps=inner.warmup_steps,
-        adam_beta1=inner.betas[0],
-        adam_beta2=inner.betas[1],
-        weight_decay=inner.weight_decay,
-        max_grad_norm=inner.clip_norm,
-        max_length=spec.data.sequence_length,
-        train_sampling_strategy="sequential",
-        bf16=False,
-    )
 
 
 def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows: int) -> SFTTrainer:
@@ -91,17 +58,6 @@ def _trainer(
             target_modules="all-linear",
         ),
     )
-
-
-@torch.no_grad()
-def held_out_loss(model: PreTrainedModel, first: Path) -> float:
-    """Nats per answer token, as transformers itself computes them."""
-    examples = Shard(RunFiles.in_directory(first).data / HELD_OUT_SHARD)
-    losses = [
-        model(**{key: torch.tensor([ids]) for key, ids in row.items()}).loss.item()
-        for row in labelled_rows(examples)
-    ]
-    return float(np.average(losses, weights=[example.num_targets for example in examples]))
 
 
 def labelled_rows(examples: Iterable[Example]) -> list[dict[str, list[int]]]:

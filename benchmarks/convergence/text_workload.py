@@ -1,4 +1,4 @@
-"""The text cells of `benchmarks.convergence.tasks`: bytes of the King James Bible."""
+"""A small Llama on the bytes of the King James Bible."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,22 +18,15 @@ from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec
 LENGTH = 64
 WINDOWS_PER_BLOCK = 16
 
-_SHARED: dict[str, JsonValue] = {
+DENSE: dict[str, JsonValue] = {
     "vocab_size": 256,
     "hidden_size": 64,
     "num_hidden_layers": 2,
     "num_attention_heads": 2,
     "num_key_value_heads": 2,
     "tie_word_embeddings": True,
-}
-DENSE: dict[str, JsonValue] = _SHARED | {"model_type": "llama", "intermediate_size": 192}
-MIXTURE: dict[str, JsonValue] = _SHARED | {
-    "model_type": "qwen3_moe",
-    "num_experts": 4,
-    "num_experts_per_tok": 2,
-    "moe_intermediate_size": 96,
-    "norm_topk_prob": True,
-    "router_aux_loss_coef": 0.01,
+    "model_type": "llama",
+    "intermediate_size": 192,
 }
 
 
