@@ -29,7 +29,7 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.estimates import disk_relief, node_bytes
+from p2pdiloco_daemon.limits.estimates import node_bytes, plan_write_cache
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
 
@@ -131,7 +131,7 @@ def measure(work: Path, model: str, data: Path, steps: int) -> tuple[JsonObject,
     command(found, "export", export, "--from", work / "boot")
     options = ("--prompt", QUESTION, "--temperature", 0, "--tokens", ANSWER_TOKENS)
     found["answer"] = command(found, "sample", export, *options).strip()
-    extra = {"model": model, "relief_bytes": disk_relief(spec).num_bytes, "machine": machine()}
+    extra = {"model": model, "relief_bytes": plan_write_cache(spec).num_bytes, "machine": machine()}
     return found | extra, spec
 
 

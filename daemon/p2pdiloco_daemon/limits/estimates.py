@@ -119,7 +119,7 @@ class WriteCache:
     num_bytes: int
 
 
-def disk_relief(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache:
+def plan_write_cache(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache:
     """Returns the largest cache that fits. It first avoids scratch files, which write most."""
     usable = USABLE_SHARE * spare_bytes
     states = sum(num_bytes for num_bytes in _buffers(spec) if _is_paged(spec, num_bytes))

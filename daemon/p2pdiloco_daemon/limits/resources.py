@@ -34,9 +34,9 @@ from p2pdiloco_daemon.limits.estimates import (
     WriteCache,
     daemon_bytes,
     disk_bytes,
-    disk_relief,
     estimate_memory,
     first_files,
+    plan_write_cache,
     scorer_bytes,
     scratch_bytes,
 )
@@ -120,13 +120,13 @@ def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
 
 
 def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
-    cache = disk_relief(spec, spare_bytes)
+    cache = plan_write_cache(spec, spare_bytes)
     if not cache.keeps_budget:
         logger.warning(
             "memory is short, so every merge is written to the disk%s, which may take far more "
             "than the write budget; %s more of free memory would avoid that",
             "" if cache.holds_states else f" with {decimal(scratch_bytes(spec))} of scratch files",
-            decimal(round(disk_relief(spec).num_bytes / USABLE_SHARE - spare_bytes)),
+            decimal(round(plan_write_cache(spec).num_bytes / USABLE_SHARE - spare_bytes)),
         )
     return cache
 

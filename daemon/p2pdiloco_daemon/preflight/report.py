@@ -12,7 +12,7 @@ from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
-from p2pdiloco_daemon.limits.estimates import disk_relief, save_period_s, scratch_bytes
+from p2pdiloco_daemon.limits.estimates import plan_write_cache, save_period_s, scratch_bytes
 from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
@@ -237,7 +237,7 @@ def method_of(spec: RunSpec) -> Method:
 def writes_of(spec: RunSpec) -> Writes:
     return Writes(
         budget_bytes_per_day=BYTES_PER_DAY,
-        memory_bytes=round(disk_relief(spec).num_bytes / USABLE_SHARE),
+        memory_bytes=round(plan_write_cache(spec).num_bytes / USABLE_SHARE),
         save_period_s=save_period_s(spec),
         scratch_bytes=scratch_bytes(spec),
     )
