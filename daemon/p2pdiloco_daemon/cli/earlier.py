@@ -56,7 +56,10 @@ def find_start(arguments: Namespace) -> Start:
     checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)
     tokenizer = model if _has_tokenizer(str(folder)) else tokenizer
     if lora and arguments.adapter != "none":
-        notes.append(f"the run goes on training the adapter {model}, on its base {checkpoint}")
+        notes.append(
+            f"the run goes on training the adapter {model}, on its base {checkpoint}; it may "
+            "forget what --data does not repeat"
+        )
         lora = lora.model_copy(update={"start": checkpoint_of(model, base)})
         return Start(
             naming(checkpoint, "lora"), notes, lora, tokenizer and checkpoint_of(tokenizer, base)
