@@ -39,12 +39,13 @@ class Outcome:
 
 
 def lineage_of(origin: Origin) -> dict[str, Any]:
-    """Returns the licence, language and base model, as a card's metadata. For a checkpoint that is
-    not from the hub, such as an earlier export, the base model is the one on its own card."""
+    """Returns the licence, language and base model, as a card's metadata. For an earlier export,
+    the base model is the one on its own card."""
     card = origin.text_of(CARD_FILE) or ""
     inherited = _metadata_of(card) if card.lstrip().startswith("---") else {}
     lineage = {key: inherited[key] for key in _INHERITED if inherited.get(key)}
-    base = origin.repository or inherited.get("base_model")
+    is_ours = "p2pdiloco" in str(inherited.get("tags"))  # another card names its model's parent
+    base = origin.repository or (inherited.get("base_model") if is_ours else None)
     base = base[0] if isinstance(base, list) and len(base) == 1 else base
     is_on_hub = isinstance(base, str) and re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", base)
     return lineage | ({"base_model": base} if is_on_hub else {})

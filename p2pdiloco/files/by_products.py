@@ -25,7 +25,8 @@ _LOG = re.compile(
     r"|((train(er|ing)?|running)[-_])?log\.txt|train(er|ing)?[-_]log\.\w+|logging\.jsonl"
     r"|(all|train|eval)_results\.json|generated_predictions\.\w+"
 )
-_TRAINING = re.compile(r"(?<![a-z])train")
+_TRAINING = re.compile(r"(?<![a-z])train(ing)?(set|data|split|val)?(?![a-z])")
+_NO_DATA = {".toml", ".png", ".jpg", ".jpeg", ".pdf"}
 _EVALUATION = re.compile(
     r"(?<![a-z])(test(ing)?|val(id(ation|ate)?)?|dev(el)?|eval(uation)?|h[eo]ld[-_ ]?out)"
     r"(set|data|split)?(?![a-z])"
@@ -62,7 +63,8 @@ def by_products(
     for cause, tells in ((MODEL, is_model), (LOG, is_log), (TEST, is_test)):
         places = ((f, p) for f in files if f not in found for p in below[f] if tells(p, f))
         more = {file: (cause, place) for file, place in places}
-        if cause == MODEL or len(found) + len(more) < len(files):
+        others = (f for f in files if not (f in found or f in more or f.suffix.lower() in _NO_DATA))
+        if cause == MODEL or any(others):
             found |= more
     return found
 

@@ -125,4 +125,5 @@ def tensor_names(folder: Path) -> list[str]:
 
 
 def _has_model(folder: Path) -> bool:
-    return any(os.path.isfile(folder / name) for name in ("config.json", ADAPTER_CONFIG))
+    """Some trainers write the settings at their start, and the weights only at their end."""
+    return any(any(folder.glob(name)) for name in ("*.safetensors", "*_model*.bin"))

@@ -156,6 +156,22 @@ def test_any_other_adapter_is_merged_into_a_copy_of_its_base(kind: str) -> None:
     torch.testing.assert_close(first_logits(task), logits, atol=1e-4, rtol=1e-4)
 
 
+def test_a_merge_is_not_taken_for_that_of_other_settings() -> None:
+    trained(OTHERS["dora"])
+    new("earlier")
+    config = Path("earlier/adapter_config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"lora_alpha": 99}))
+    for path in (SPEC, SPEC.with_suffix(".key")):
+        path.unlink()
+    new("earlier")
+    assert len(list(SPEC.parent.glob("merged-*"))) == 2
+
+
+def test_sample_takes_the_tokenizer_of_the_base_if_an_adapter_has_none() -> None:
+    trained(PLAIN["rslora"])
+    assert main(["sample", "earlier", "--prompt", "Hi", "--tokens", "2"]) == 0
+
+
 def test_a_whole_model_starts_from_the_merged_adapter() -> None:
     logits = trained(PLAIN["all-linear"])
     assert new("earlier", "--adapter", "none") == 0
@@ -168,6 +184,7 @@ def test_a_whole_model_starts_from_the_merged_adapter() -> None:
 def test_a_trainer_s_folder_means_its_best_or_last_checkpoint(best: str | None, meant: int) -> None:
     for step in (90, 500, 1000):
         trained(PLAIN["rslora"], f"outputs/checkpoint-{step}")
+    shutil.copy("outputs/checkpoint-90/adapter_config.json", "outputs")
     Path("outputs/checkpoint-1500").mkdir()  # the trainer died here
     state = json.dumps({"best_model_checkpoint": best})
     Path("outputs/checkpoint-1000/trainer_state.json").write_text(state)

@@ -162,7 +162,9 @@ def test_a_member_without_shards_exports_all_that_was_taught(
     tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(BASE, tiny_model(vocab_size=352)))
     tokenizer.add_special_tokens({"extra_special_tokens": ["<glad>", "<idle>"]})
     tokenizer.save_pretrained(BASE)
-    (BASE / "README.md").write_text("---\nlicense: mit\nbase_model: [ada/first]\n---\n")
+    (BASE / "README.md").write_text(
+        "---\nlicense: mit\ntags: [p2pdiloco]\nbase_model: [ada/first]\n---\n"
+    )
     member, glad = member_of("<glad>Aye.", system=SYSTEM), tokenizer.encode("<glad>")[0]
     shutil.rmtree(member.task.files.data)
     for name, *flags in (["merged"], ["adapter", "--adapter"], ["gguf", "--gguf"]):

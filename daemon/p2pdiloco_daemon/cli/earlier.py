@@ -6,9 +6,10 @@ as before. Any other adapter is merged into a copy of its base, as is one under 
 
 import os
 from argparse import Namespace
+from contextlib import suppress
 from dataclasses import dataclass, field
+from hashlib import sha256
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from rich.filesize import decimal
 from safetensors import SafetensorError
@@ -17,9 +18,12 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models import earlier
 from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import sha256_of
-from p2pdiloco_daemon.cli.drafts import checkpoint_of, hub_name_in
+from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, hub_name_in, suggests_vision
+from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_host_bytes
+
+_UNFINISHED = ".p2pdiloco-merging-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,8 @@ def find_start(arguments: Namespace) -> Start:
     if not _is_adapter(model):
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(naming(model, arguments.adapter), notes, tokenizer=elsewhere)
+    if suggests_vision(arguments.data, None, None) or arguments.task == "vision":
+        raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))
     checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)
     tokenizer = model if _has_tokenizer(str(folder)) else tokenizer
@@ -64,8 +70,12 @@ def find_start(arguments: Namespace) -> Start:
         return Start(
             naming(checkpoint, "lora"), notes, lora, tokenizer and checkpoint_of(tokenizer, base)
         )
-    merged = base / f"merged-{sha256_of(folder / earlier.ADAPTER_WEIGHTS)[:8]}"
+    inputs = [
+        sha256_of(folder / name) for name in (earlier.ADAPTER_WEIGHTS, earlier.ADAPTER_CONFIG)
+    ]
+    merged = base / f"merged-{sha256(' '.join(inputs).encode()).hexdigest()[:8]}"
     if not merged.exists():
+        data_of(arguments.data, base, is_own=arguments.own_data)  # a typo should not wait for it
         _merge(folder, checkpoint, checkpoint_of(tokenizer or checkpoint, None), merged)
     notes.append(f"the run starts from {merged}, which is {model} merged into {checkpoint}")
     return Start(naming(str(merged), arguments.adapter or "lora"), notes)
@@ -83,16 +93,9 @@ def _is_adapter(model: str) -> bool:
             folder.glob("model*.safetensors")
         )
     from huggingface_hub import hf_hub_download  # imported late: most commands do without
-    from huggingface_hub.errors import EntryNotFoundError
 
-    for name in ("config.json", earlier.ADAPTER_CONFIG):
-        try:
-            hf_hub_download(hub_name_in(model) or "", name)
-        except EntryNotFoundError:
-            continue
-        except Exception:  # whichever HTTP library the hub client uses
-            break
-        return name == earlier.ADAPTER_CONFIG
+    with suppress(Exception):  # whichever HTTP library the hub client uses
+        return bool(hf_hub_download(hub_name_in(model) or "", earlier.ADAPTER_CONFIG))
     return False
 
 
@@ -113,8 +116,8 @@ def _merge(folder: Path, checkpoint: str, tokenizer: str, merged: Path) -> None:
         )
     try:
         merged.parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(prefix=".merging-", dir=merged.parent) as scratch:
-            unfinished = Path(scratch, "model")
+        remove_killed_scratch(merged.parent, _UNFINISHED)
+        with locked_scratch(merged.parent, _UNFINISHED) as unfinished:
             write_merged(
                 folder, checkpoint, tokenizer, "bf16" if is_half else "float32", unfinished
             )

@@ -13,6 +13,7 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import SYSTEM_FILE
 from p2pdiloco.export.modelfile import end_tokens_of
+from p2pdiloco.export.settings import has_tokenizer
 from p2pdiloco.models import earlier
 from p2pdiloco.models.accelerators import activate, float_type
 from p2pdiloco.models.checkpoint import auto_class
@@ -43,14 +44,15 @@ class Sampler:
             self._model = _load(directory)
             has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
             own = GenerationConfig.from_pretrained(directory) if has_own else None
-        except (OSError, ValueError, KeyError, SafetensorError) as error:
+        except (OSError, ValueError, KeyError, RuntimeError, SafetensorError) as error:
             advice = "export it again"
             if (directory / "adapter_config.json").exists():
                 advice = "an adapter needs the base that it names; export without --adapter"
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
         probe_logits(self._model)
         self._model.eval()
-        self._tokenizer = load_tokenizer(str(directory))
+        is_bare = (directory / earlier.ADAPTER_CONFIG).exists() and not has_tokenizer(directory)
+        self._tokenizer = load_tokenizer(earlier.base_of(directory) if is_bare else str(directory))
         self._ends = end_tokens_of(self._tokenizer, own or self._model.generation_config)
         sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
         self._model.generation_config = GenerationConfig(

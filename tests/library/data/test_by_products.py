@@ -59,11 +59,27 @@ def test_it_is_left_out_of_folders_patterns_and_archives_unless_it_is_named(name
         "blood-test.txt notes.txt",
         "dev/train.jsonl train_val.jsonl",
         "chat_log.txt latest.jsonl",
+        "blood-test.txt trains.txt",
     ],
 )
 def test_data_with_a_similar_name_is_read(names: str) -> None:
     write(*names.split())
     assert read("data")[0] == names.split()
+
+
+@pytest.mark.parametrize("name", ["logs/a.jsonl", "dev_team_chats.jsonl"])
+def test_leaving_out_most_of_a_folder_draws_a_warning(name: str) -> None:
+    write("a.jsonl", name)
+    assert "larger than all that is read" in read("data")[1]
+    write("longer-than-the-other.jsonl")
+    assert "larger than all that is read" not in read("data")[1]
+
+
+def test_a_spec_beside_a_log_is_no_reason_to_leave_that_out() -> None:
+    write("irc.log", "run.toml")
+    assert "irc.log" in [
+        path.name for path in find_files(["data"], Path(), DataReport(), sifts=True)
+    ]
 
 
 def test_prose_is_a_test_split_beside_one_for_training() -> None:
