@@ -17,6 +17,7 @@ from p2pdiloco.models.vision import new_classifier, new_config, with_classes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec
 
+FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 SIDE, NUM_CLASSES = 28, 10
 NUM_HELD_OUT = 5000
 VIT = ModelSpec(
@@ -41,7 +42,8 @@ class VisionWorkload:
 
     def model(self, spec: RunSpec) -> torch.nn.Module:
         config = with_classes(new_config(VIT, SIDE), [str(n) for n in range(NUM_CLASSES)])
-        return new_classifier(config, spec.seed)
+        model: torch.nn.Module = new_classifier(config, spec.seed)
+        return model
 
     def trainer(self, model: torch.nn.Module, spec: RunSpec, names: Sequence[str]) -> ImageLoop:
         stream = _Quarters(_read(self.folder, "train"), spec.seed, names)

@@ -3,10 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks.convergence.tasks import FASHION_MNIST
-
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
-from benchmarks.convergence.vision_workload import VisionWorkload
+from benchmarks.convergence.vision_workload import FASHION_MNIST, VisionWorkload
 from benchmarks.convergence.workloads import Workload
 
 TOKENS_S = 2048

@@ -33,7 +33,7 @@ def start_from(
     revision = adapter_config(folder).get("revision")
     if revision and not Path(base).is_dir() and revision != checkpoint.checkpoint_folder(base).name:
         warn(f"adapter.start was trained on revision {revision} of {base}, which may differ")
-    earlier = _adapted(load_skeleton(base, lambda _: None), folder).get_base_model()
+    earlier = with_adapter(load_skeleton(base, lambda _: None), folder).get_base_model()
     ours = dict(model.named_parameters())
     for name, value in earlier.named_parameters():
         layer, is_matrix, half = name.partition(".lora_")
@@ -60,7 +60,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     if has_an_end and not adapter_config(folder).get("ensure_weight_tying"):
         checkpoint.untie(model)  # merging into one of two tied tensors would change both
     try:
-        merged = _adapted(model, folder).merge_and_unload()
+        merged = with_adapter(model, folder).merge_and_unload()
     except (AttributeError, NotImplementedError, ValueError) as error:  # such as a tuned prompt
         raise UserError(
             f"the adapter in {folder} cannot be merged into its base ({one_line(error)}); name "
@@ -73,7 +73,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
             shutil.copyfile(path, to / path.name)
 
 
-def _adapted(model: PreTrainedModel, folder: Path) -> PeftModel:
+def with_adapter(model: PreTrainedModel, folder: Path) -> PeftModel:
     """Loads the adapter whole. peft only warns of tensors that find no layer."""
     try:
         with warnings.catch_warnings(action="ignore", category=UserWarning):

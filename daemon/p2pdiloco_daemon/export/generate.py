@@ -129,9 +129,9 @@ def _load(directory: Path) -> PreTrainedModel:
         auto_class(config), source, revision=revision, use_safetensors=True, **_placement(config)
     )
     if is_adapter:
-        import peft  # takes a second that a whole model need not wait
+        from p2pdiloco.models.earlier_weights import with_adapter  # peft takes a second
 
-        peft.PeftModel.from_pretrained(model, directory)
+        with_adapter(model, directory)
     return model
 
 
