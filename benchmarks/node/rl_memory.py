@@ -32,7 +32,6 @@ from p2pdiloco_daemon.limits.estimates import node_bytes
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "rl_memory"
-BYTES_MAX = 9 * 10**9
 
 
 def measure(work: Path, model: str, steps: int, options: list[str]) -> tuple[JsonObject, RunSpec]:
@@ -79,12 +78,10 @@ def _estimates(spec: RunSpec, length: int) -> list[int]:
 
 def report(found: JsonObject) -> str:
     rows = [[n, *(f"{each / 1e9:.2f}" for each in both)] for n, both in found["estimates"].items()]
-    verdict = "met" if found["peak_bytes"] <= BYTES_MAX else "missed"
     return (
         f"A node with {found['model']} and LoRA took {found['peak_bytes'] / 1e9:.2f} GB at its "
-        f"peak, with {found['restarts']} restarts; the goal of {BYTES_MAX / 1e9:.0f} GB is "
-        f"{verdict}. The learner computed in {found['learner']}, and the worker "
-        f"{found['worker']}.\n\n"
+        f"peak, with {found['restarts']} restarts. The learner computed in "
+        f"{found['learner']}, and the worker {found['worker']}.\n\n"
         + table(["sequence length", "least estimate, GB", "with the fastest fit, GB"], rows)
     )
 
