@@ -18,7 +18,7 @@ from transformers import AutoConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.origin import Origin, keep_origin, stored_tensors
-from p2pdiloco.export.settings import add_older_keys, editing, has_tokenizer
+from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.weights import (
     INDEX_FILE,
     WEIGHTS_FILE,
@@ -28,6 +28,7 @@ from p2pdiloco.export.weights import (
     write_model,
 )
 from p2pdiloco.models.checkpoint import checkpoint_folder, loading
+from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.module_file import ModuleLayout, digest_of

@@ -23,9 +23,10 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, rendered, write_modelfile
-from p2pdiloco.export.settings import editing, has_tokenizer
+from p2pdiloco.export.settings import editing
 from p2pdiloco.export.tensor_names import joined
 from p2pdiloco.models.checkpoint import load_checkpoint, loading
+from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.run_model import BlocksOf, in_memory
 

@@ -26,7 +26,6 @@ from p2pdiloco.export.origin import TEMPLATES_FOLDER
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save it again, but llama.cpp's converter needs it."""
 
-_VOCABULARIES = ("tokenizer.json", "vocab*", "*.model", "*.tiktoken", "tekken.json")
 
 Table = dict[str, Any]
 
@@ -88,10 +87,6 @@ def set_classes(table: Table, model: PreTrainedModel) -> None:
         table["num_labels"] = len(names)
     if table.get("problem_type"):
         table["problem_type"] = model.config.problem_type
-
-
-def has_tokenizer(folder: Path) -> bool:
-    return any(any(folder.glob(pattern)) for pattern in _VOCABULARIES)
 
 
 def write_tokenizer(

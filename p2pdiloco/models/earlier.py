@@ -20,6 +20,7 @@ ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetens
 BASE_FOLDER = "base"
 """In an exported adapter, a base that is not on the hub."""
 
+_VOCABULARIES = ("tokenizer.json", "vocab*", "*.model", "*.tiktoken", "tekken.json")
 _LORA_MATRIX = re.compile(r".*?([^.]+)(\.base_layer)*\.lora_([AB]\.weight|embedding_[AB])")
 _KEEPS_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
 """Values of `init_lora_weights`. With others, such as PiSSA, peft changes the base on loading."""
@@ -47,6 +48,11 @@ def model_below(folder: Path) -> Path | None:
             return main
     snapshots = [path for path in folder.glob("snapshots/*") if _has_model(path)]
     return max(snapshots, key=os.path.getmtime, default=None)
+
+
+def has_tokenizer(folder: Path) -> bool:
+    """Whether a model's folder has a vocabulary, in any format."""
+    return any(any(folder.glob(pattern)) for pattern in _VOCABULARIES)
 
 
 def adapter_folder(source: str) -> Path:

@@ -3,7 +3,6 @@
 Each answer continues a sentence that begins with the checkpoint's name. None is no objection.
 """
 
-import json
 from collections.abc import Collection
 from contextlib import suppress
 from fnmatch import filter as matching
@@ -12,8 +11,8 @@ from pathlib import Path
 
 from transformers import PretrainedConfig
 
-from p2pdiloco.errors import install_command
-from p2pdiloco.models.earlier import ADAPTER_CONFIG, model_below
+from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.models.earlier import ADAPTER_CONFIG, adapter_config, model_below
 from p2pdiloco.models.four_bit import is_4bit, quantization_of
 
 _WEIGHTS = "model*.safetensors"
@@ -106,7 +105,6 @@ def _is_lfs_pointer(path: Path) -> bool:
 
 
 def _base_of_adapter(folder: Path) -> str | None:
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        config = json.loads((folder / "adapter_config.json").read_bytes())
-        return str(config["base_model_name_or_path"] or "")[:200]
+    with suppress(UserError):
+        return str(adapter_config(folder).get("base_model_name_or_path") or "")[:200]
     return None

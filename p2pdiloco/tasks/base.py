@@ -25,6 +25,7 @@ from p2pdiloco.export.weights import write_beside_adapter, write_model, write_ru
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import float_type, traits_of
+from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.fit import Fit, Precision, product_type
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model
@@ -170,7 +171,7 @@ class Task(ABC):
 
     def _write_tokenizer(self, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
         """Writes it, unless the checkpoint's files do the same. Returns warnings."""
-        spec, is_there = self.spec, settings.has_tokenizer(folder)
+        spec, is_there = self.spec, has_tokenizer(folder)
         if not is_there and (spec.model.checkpoint is None or spec.data.tokenizer == "bytes"):
             # Only a pretrained model has seen positions beyond the run's sequence length.
             tokenizer.model_max_length = spec.data.sequence_length

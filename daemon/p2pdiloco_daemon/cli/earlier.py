@@ -52,7 +52,9 @@ def find_start(arguments: Namespace) -> Start:
     if below := earlier.model_below(Path(os.path.expanduser(model))):
         notes.append(f"the model in {model} is taken to be {below}; --model names another")
         places.insert(0, model := str(below))
-    tokenizer = next(filter(_has_tokenizer, places), None)
+    tokenizer = next(
+        (p for p in places if earlier.has_tokenizer(Path(os.path.expanduser(p)))), None
+    )
     if not _is_adapter(model):
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(naming(model, arguments.adapter), notes, tokenizer=elsewhere)
@@ -60,7 +62,7 @@ def find_start(arguments: Namespace) -> Start:
         raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))
     checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)
-    tokenizer = model if _has_tokenizer(str(folder)) else tokenizer
+    tokenizer = model if earlier.has_tokenizer(folder) else tokenizer
     if lora and arguments.adapter != "none":
         notes.append(
             f"the run goes on training the adapter {model}, on its base {checkpoint}; it may "
@@ -79,11 +81,6 @@ def find_start(arguments: Namespace) -> Start:
         _merge(folder, checkpoint, checkpoint_of(tokenizer or checkpoint, None), merged)
     notes.append(f"the run starts from {merged}, which is {model} merged into {checkpoint}")
     return Start(naming(str(merged), arguments.adapter or "lora"), notes)
-
-
-def _has_tokenizer(folder: str) -> bool:
-    names = ("tokenizer.json", "tokenizer.model", "vocab.json")
-    return any(os.path.isfile(Path(os.path.expanduser(folder), name)) for name in names)
 
 
 def _is_adapter(model: str) -> bool:

@@ -13,10 +13,10 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import SYSTEM_FILE
 from p2pdiloco.export.modelfile import end_tokens_of
-from p2pdiloco.export.settings import has_tokenizer
 from p2pdiloco.models import earlier
 from p2pdiloco.models.accelerators import activate, float_type
 from p2pdiloco.models.checkpoint import auto_class
+from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.probes import probe_logits
