@@ -70,8 +70,8 @@ def report(stored: Mapping[str, Any]) -> str:
         figures = (
             _figures(runs, ladder) if runs and len(ladder) > 1 else ["not measured", *7 * [""]]
         )
-        rows.append((name, cell.goal or "", *figures))
-    columns = ("cell", "goal", "worth", "by seed", "loss", "time", "uplink used", "tokens merged")
+        rows.append((name, *figures))
+    columns = ("cell", "worth", "by seed", "loss", "time", "uplink used", "tokens merged")
     return "\n\n".join(
         [
             "# Worth\n\nMade by `python -m benchmarks.worth`, whose docstring has the method.",

@@ -18,7 +18,6 @@ LEARNING_RATE = 5e-3
 class AdapterCell:
     """The members have the time in which the fastest makes `steps` steps."""
 
-    goal: float
     speeds: tuple[float, ...] = (1.0,) * 4
     uplink_mbit_s: float = 20.0
     steps: int = 600
@@ -36,13 +35,13 @@ class Alone:
 
 
 ADAPTER_CELLS = {
-    "lora-4-at-20": AdapterCell(2.8),
-    "lora-4-at-5": AdapterCell(2.2, uplink_mbit_s=5),
-    "lora-8-at-20": AdapterCell(4, speeds=(1.0,) * 8),
-    "lora-short": AdapterCell(2.2, steps=150),
-    "lora-4-at-340": AdapterCell(3.2, uplink_mbit_s=340),
-    "lora-unequal": AdapterCell(1.5, speeds=(1.0, 0.5, 0.25, 0.25)),
-    "lora-relayed": AdapterCell(2, is_relayed=True),
+    "lora-4-at-20": AdapterCell(),
+    "lora-4-at-5": AdapterCell(uplink_mbit_s=5),
+    "lora-8-at-20": AdapterCell(speeds=(1.0,) * 8),
+    "lora-short": AdapterCell(steps=150),
+    "lora-4-at-340": AdapterCell(uplink_mbit_s=340),
+    "lora-unequal": AdapterCell(speeds=(1.0, 0.5, 0.25, 0.25)),
+    "lora-relayed": AdapterCell(is_relayed=True),
 }
 
 ALONE = {

@@ -37,7 +37,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     if len(ladder) < 2:
         return []
     rows = [
-        (name, arm.split()[-1], cell.goal, *_figures(stored[arm], cell, ladder))
+        (name, arm.split()[-1], *_figures(stored[arm], cell, ladder))
         for name, cell in ADAPTER_CELLS.items()
         for arm in sorted(stored)
         if arm.startswith(arm_name(name, ""))
@@ -47,17 +47,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
         for steps, runs in rungs.items()
         for first in [next(iter(runs.values()))]
     ]
-    columns = (
-        "cell",
-        "defaults",
-        "goal",
-        "speed-up",
-        "by seed",
-        "forecast",
-        "loss",
-        "time",
-        "merges",
-    )
+    columns = ("cell", "defaults", "speed-up", "by seed", "forecast", "loss", "time", "merges")
     return [
         "Fine-tuning with LoRA at home:",
         table((*columns, "commit"), rows),

@@ -38,7 +38,6 @@ class Cell:
     job: str
     speeds: tuple[float, ...]
     bits: float
-    goal: float | None
     settings: dict[str, Any] = field(default_factory=dict)
     first_peer_is_at_home: bool = False
 
@@ -79,20 +78,20 @@ _TREND = {
     "sync.error_lookahead": 0.5,
 }
 CELLS = {
-    "4-at-60": Cell("text", _FOUR, 60, 2),
-    "4-at-250": Cell("text", _FOUR, 250, 3),
-    "4-at-250-by-key": Cell("text", _FOUR, 250, None, _BY_KEY),
-    "4-at-5000": Cell("text", _FOUR, 5000, 3.5),
-    "16-at-250": Cell("text", 4 * _FOUR, 250, 6),
-    "16-at-250-trend": Cell("text", 4 * _FOUR, 250, 6, _TREND),
-    "16-at-5000": Cell("text", 4 * _FOUR, 5000, 10),
-    "64-at-250": Cell("text", 16 * _FOUR, 250, 6),
-    "gossip": Cell("text", _FOUR, 250, 2, {"sync.strategy": "gossip"}),
-    "factored": Cell("text", _FOUR, 250, 2, {"sync.strategy": "factored"}),
-    "unequal": Cell("text", _UNEQUAL, 250, 1),
-    "unequal-by-key": Cell("text", _UNEQUAL, 250, None, _BY_KEY),
-    "short": Cell("short text", _FOUR, 250, 1),
-    "1m": Cell("text, 1 M", _FOUR, 250, 2.5),
-    "vision": Cell("vision", _FOUR, 250, 2.5),
-    "first-peer-at-home": Cell("text", _FOUR, 250, 3, first_peer_is_at_home=True),
+    "4-at-60": Cell("text", _FOUR, 60),
+    "4-at-250": Cell("text", _FOUR, 250),
+    "4-at-250-by-key": Cell("text", _FOUR, 250, _BY_KEY),
+    "4-at-5000": Cell("text", _FOUR, 5000),
+    "16-at-250": Cell("text", 4 * _FOUR, 250),
+    "16-at-250-trend": Cell("text", 4 * _FOUR, 250, _TREND),
+    "16-at-5000": Cell("text", 4 * _FOUR, 5000),
+    "64-at-250": Cell("text", 16 * _FOUR, 250),
+    "gossip": Cell("text", _FOUR, 250, {"sync.strategy": "gossip"}),
+    "factored": Cell("text", _FOUR, 250, {"sync.strategy": "factored"}),
+    "unequal": Cell("text", _UNEQUAL, 250),
+    "unequal-by-key": Cell("text", _UNEQUAL, 250, _BY_KEY),
+    "short": Cell("short text", _FOUR, 250),
+    "1m": Cell("text, 1 M", _FOUR, 250),
+    "vision": Cell("vision", _FOUR, 250),
+    "first-peer-at-home": Cell("text", _FOUR, 250, first_peer_is_at_home=True),
 }

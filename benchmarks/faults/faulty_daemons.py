@@ -17,21 +17,19 @@ from benchmarks.harness.faulty_member import FAULTS
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import merged, running_swarm
-from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DataSpec, RunSpec, SecuritySpec
+from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
 MERGES_AFTERWARDS = 30
 
 
 def measure(fault: str) -> dict[str, Any]:
-    data, security = DataSpec(sequence_length=64), SecuritySpec(robust=True)
-    spec = RunSpec(name="faulty", model=MODEL, data=data, security=security)
+    draft = RunSpec(name="faulty", model=MODEL, data=DataSpec(sequence_length=64))
     prefix = (sys.executable, "-m", "benchmarks.harness.faulty_member", fault)
-    with running_swarm(with_defaults(spec)) as swarm:
-        signed = swarm.first.spec
-        honest = [swarm.join(f"h{m}") for m in (1, 2, 3)]
-        faulty = swarm.join("f1", launcher=Executed(prefix))
+    with running_swarm(draft) as swarm:
+        signed, invite = swarm.first.spec, swarm.first.invite_for
+        honest = [swarm.join(name, invite=invite(name)) for name in ("h1", "h2", "h3")]
+        faulty = swarm.join("f1", invite=invite("f1"), launcher=Executed(prefix))
         joined = faulty.until("merges", merged(1))
         begun, culprit = time.monotonic(), joined["peer_id"]
         told = [node.until("a named member", _named) for node in honest]

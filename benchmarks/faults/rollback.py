@@ -13,8 +13,8 @@ from benchmarks.harness.reporting import RESULTS, table, write
 from p2pdiloco.simulation.rollback_trials import CASES, NUM_MEMBERS, run_rollback_trial
 
 OUTPUT = RESULTS / "rollback"
-GOAL_S = 60.0
-HEADS = ["The run goes back", "trials", "nodes", "median, s", "longest, s", f"over {GOAL_S:.0f} s"]
+LONG_S = 60.0
+HEADS = ["The run goes back", "trials", "nodes", "median, s", "longest, s", f"over {LONG_S:.0f} s"]
 NOTES = f"""\
 Each trial has the first peer and {NUM_MEMBERS} members. One is killed as the order arrives, one \
 returns later, and one is new. A time runs from a node's hearing of the order until its replica \
@@ -30,7 +30,7 @@ def row_of(case: str, seeds: range) -> list[str]:
         outcome = run_rollback_trial(seed)
         took_s += outcome.took_s.values()
         num_ledgers += outcome.num_ledgers
-    times = f"{median(took_s):.1f}", f"{max(took_s):.1f}", str(sum(s > GOAL_S for s in took_s))
+    times = f"{median(took_s):.1f}", f"{max(took_s):.1f}", str(sum(s > LONG_S for s in took_s))
     ledgers = f"{num_ledgers} of {NUM_MEMBERS * len(seeds)}"
     return [case, str(len(seeds)), str(len(took_s)), *times, ledgers]
 

@@ -38,8 +38,6 @@ MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 MEMBERS = ("member-0", "member-1")
 QUESTION = "A baker has 7 trays of 12 rolls, and sells 59 rolls. How many rolls are left?"
 ANSWER_TOKENS = 100
-CHECK_BYTES_MAX = 5 * 10**9
-ESTIMATE_ERROR_MAX = 0.15
 SAMPLE_S = 2.0
 """A sample walks the page tables, which takes tens of milliseconds from the members."""
 TIMEOUT_S = 7200
@@ -137,13 +135,11 @@ def measure(work: Path, model: str, data: Path, steps: int) -> tuple[JsonObject,
 
 def report(found: JsonObject) -> str:
     peaks, notes = found["peak_bytes"], dict.fromkeys(["check", "first peer"], "")
-    notes["check"] = _verdict(peaks["check"] <= CHECK_BYTES_MAX, f"{CHECK_BYTES_MAX / 1e9:.0f} GB")
     for name, member in found["members"].items():
         error = member["estimate_bytes"] / peaks[name] - 1
         notes[name] = (
             f"{member['steps']} steps, {member['fit']}; estimate "
-            f"{member['estimate_bytes'] / 1e9:.2f} GB, {100 * error:+.0f} %; "
-            + _verdict(abs(error) <= ESTIMATE_ERROR_MAX, f"{100 * ESTIMATE_ERROR_MAX:.0f} %")
+            f"{member['estimate_bytes'] / 1e9:.2f} GB, {100 * error:+.0f} %"
         )
     notes |= dict.fromkeys(["export", "sample"], "")
     rows = [[name, f"{peaks[name] / 1e9:.2f}", note] for name, note in notes.items()]
@@ -154,10 +150,6 @@ def report(found: JsonObject) -> str:
         f"{found['loss_before']:.4f} to {found['loss_after']:.4f} nats per answer token.\n\n"
         f"Asked {QUESTION!r}, the export answers {found['answer']!r}."
     )
-
-
-def _verdict(is_met: bool, goal: str) -> str:
-    return f"the goal of {goal} is {'met' if is_met else 'missed'}"
 
 
 def main() -> None:

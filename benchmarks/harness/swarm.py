@@ -15,9 +15,8 @@ from benchmarks.harness.daemons import (
     wait_until,
 )
 from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
-from benchmarks.harness.pinned import pinned
 from benchmarks.harness.small_run import SPEC
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -114,15 +113,11 @@ class Swarm:
 
 
 @contextmanager
-def running_swarm(
-    spec: RunSpec, write_files: Callable[[Path], None] = lambda folder: None
-) -> Iterator[Swarm]:
-    """Yields a swarm to measure, in a temporary directory. `write_files` adds the run's files."""
+def running_swarm(draft: RunSpec) -> Iterator[Swarm]:
+    """Yields a swarm with the defaults of a new run, in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
-        root = Path(name)
-        write_draft(root / "run.toml", pinned(spec))
-        write_files(root)
-        with Swarm(root, spec=None, launcher=EXECUTED) as swarm:
+        write_draft(Path(name, "run.toml"), draft.model_copy(update={"defaults": DEFAULTS}))
+        with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
             yield swarm
 
 

@@ -5,7 +5,6 @@ As in OpenDiLoCo, they look for their group during the last inner steps. Unlike 
 neither weights nor progress reports, and a full group starts at once, which favours the baseline.
 """
 
-import hashlib
 import math
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -93,11 +92,9 @@ class _Peer:
 
     def run(self) -> Vector:
         initial = torch.cat(self._anchors)
-        self._record(0)
         self._probe.wait_for_start()
-        for version in range(1, self._schedule.outer_steps + 1):
+        for _ in range(self._schedule.outer_steps):
             self._round(self._schedule.inner_steps)
-            self._record(version)
             self._probe.log("outer")
         return (torch.cat(self._anchors) - initial).numpy()
 
@@ -123,13 +120,6 @@ class _Peer:
         for _ in range(num_steps):
             paced_step(self._learner, self._probe, last_step if self._schedule.decays else None)
 
-    def _record(self, version: int) -> None:
-        for p, anchor in enumerate(self._anchors):
-            digest = hashlib.sha256(anchor.numpy().data).hexdigest()
-            self._probe.log("state", fragment=p, version=version, digest=digest)
-            if self._probe.saves_weights:
-                np.save(self._probe.weights_path(digest), anchor.numpy())
-
 
 @contextmanager
 def _train(
@@ -146,7 +136,6 @@ def _train(
         start=True,
     )
     if rank == 0:
-        probe.saves_weights = True
         publish(address_file, str(dht.get_visible_maddrs()[0]))
     peer = _Peer(workload, dht, len(hosts), schedule, probe)
     yield peer.run()

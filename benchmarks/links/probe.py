@@ -28,7 +28,6 @@ class Probe(BaseModel):
     offset_s: float = 0.0
     """Delays the first step, since the steps of real machines do not end together."""
     trains: bool = True
-    saves_weights: bool = False
 
     def export(self) -> None:
         """Hands the probe to the processes that are started next."""

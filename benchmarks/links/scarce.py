@@ -9,12 +9,11 @@ its decay. They are stored separately:
 
     torchft           Streaming DiLoCo on all of the cell's tokens
     hivemind          blocking DiLoCo with 8 bits a value, on all of them; it needs 'numpy<2.4'
-    p2pdiloco         daemons with the defaults of a new run, in half of the better opponent's time
+    p2pdiloco         daemons with the defaults of 0.3.0, in half of the better opponent's time
     p2pdiloco-whole   the same on all of the cell's tokens, which gives their worth
 
-The goal is the better opponent's final loss in half of its time. The better one has the lower loss
-after a charge for its time. The opponents' outer settings are tuned for that figure, on seed 0.
-With --seconds, every arm gets the tokens that fill so much time.
+The better opponent has the lower loss after a charge for its time. Their outer settings are tuned
+for that figure, on seed 0. With --seconds, every arm gets the tokens that fill so much time.
 """
 
 import argparse
@@ -35,7 +34,7 @@ from benchmarks.links import figures, scarce_report
 from benchmarks.links.hivemind_diloco import Schedule, run_on_hivemind
 from benchmarks.links.options import common_parser, new_run, working_directory
 from benchmarks.links.peers import sent_bytes
-from benchmarks.links.scarce_report import GOAL_TIME_SHARE, OPPONENTS, OURS, WHOLE
+from benchmarks.links.scarce_report import OPPONENTS, OURS, WHOLE
 from benchmarks.links.swarm import Swarm, run_swarm
 from benchmarks.links.torchft_diloco import Streaming, train_on_torchft
 from benchmarks.links.training import Workload
@@ -192,7 +191,7 @@ def main() -> None:
             better = scarce_report.better_opponent(read_json(path).get(options.cell, {}))
             if better is None:
                 raise SystemExit(f"{path}.json lacks an opponent; measure both, or give --seconds")
-            training_s = TRAINING_SHARE * GOAL_TIME_SHARE * better["seconds"]
+            training_s = TRAINING_SHARE * better["seconds"] / 2
         result = {"commit": commit()} | measure(arm, training_s, options) | machine()
         settings = {"spec": result.pop("spec"), "options": options}
         stored = read_json(path)

@@ -1,4 +1,4 @@
-"""Judges the race of `benchmarks.links.scarce`, and writes its tables."""
+"""Writes the tables of `benchmarks.links.scarce`."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -9,7 +9,6 @@ from p2pdiloco_daemon.status.view import JsonObject
 
 OPPONENTS = ("torchft", "hivemind")
 OURS, WHOLE = "p2pdiloco", "p2pdiloco-whole"
-GOAL_TIME_SHARE = 0.5
 LOSS_PER_DOUBLING = 0.06
 """About what data parallel on four machines gains from twice the tokens."""
 
@@ -21,6 +20,7 @@ INTRODUCTION = """\
 Made by `python -m benchmarks.links.scarce CELL`, whose docstring has the method. Four peers train a
 Llama of 0.12 M parameters at 2,048 tokens/s each. A cell is named after the bits of uplink for each
 token. Each arm is one run. torchft sends float32, since its 8-bit all-reduce needs a GPU.
+`p2pdiloco-whole` has the tokens of the others, and `p2pdiloco` about half of them.
 
 | Figure | Meaning |
 | --- | --- |
@@ -55,20 +55,6 @@ def better_opponent(arms: Arms) -> JsonObject | None:
     )
 
 
-def verdict(arms: Arms) -> str:
-    better, ours = better_opponent(arms), arms.get(OURS)
-    if better is None:
-        return "The race lacks an opponent."
-    loss, seconds = better["loss"], GOAL_TIME_SHARE * better["seconds"]
-    goal = (
-        f"{better['library']} is the better opponent, so the goal is {loss:.3f} in {seconds:.0f} s"
-    )
-    if ours is None:
-        return f"{goal}. Our arm is not measured."
-    is_met = ours["loss"] <= loss and ours["seconds"] <= seconds
-    return f"{goal}. It is **{'met' if is_met else 'missed'}**."
-
-
 def report(cells: Mapping[str, Arms], ladder: Mapping[int, float]) -> str:
     parts = (part for name, arms in cells.items() for part in _section(name, arms, ladder))
     return "\n\n".join([INTRODUCTION, *parts])
@@ -86,5 +72,3 @@ def _section(cell: str, arms: Arms, ladder: Mapping[int, float]) -> Iterator[str
         outer = [f"{key}={value}" for key, value in arm.get("outer", {}).items()]
         if settings := [*outer, *arm["settings"]]:
             yield f"Settings of {name}: {', '.join(f'`{each}`' for each in settings)}."
-    if arms.keys() != {WHOLE}:
-        yield verdict(arms)

@@ -14,7 +14,6 @@ from benchmarks.harness import swarm as processes
 from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.launchers import Forked
 from benchmarks.lab import Host
-from benchmarks.links import figures
 from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
@@ -94,14 +93,13 @@ class Swarm:
         phase: float = 0.0,
         flags: Sequence[str] = (),
     ) -> Member:
-        """Starts a node. If the first member trains, it saves every state that it holds."""
+        """Starts a node. Unless it `trains`, its learner adds noise."""
         probe = Probe(
             directory=self._directory,
             name=host.name,
             step_s=step_s,
             offset_s=phase * step_s,
             trains=trains,
-            saves_weights=trains and not self.members,
         )
         probe.export()
         options = ("--device", "cpu", "--precision", "float32", *flags)
@@ -144,8 +142,8 @@ class Swarm:
             self._require_running()
             statuses = await self.statuses()
             versions = [fragment["version"] for fragment in statuses[0]["fragments"]]
-            shares = [figures.tokens([status])["merged_share"] for status in statuses]
-            print(f"{self.seconds:.0f} s: versions {versions}, merged {shares}", flush=True)
+            merged = [status["tokens"]["merged"] for status in statuses]
+            print(f"{self.seconds:.0f} s: versions {versions}, tokens merged {merged}", flush=True)
 
     async def run_to_its_end(self, seconds_max: float) -> None:
         """Waits until the nodes of a run with an end have left."""
@@ -165,16 +163,6 @@ class Swarm:
         for member, status in zip(self.members, statuses, strict=True):
             member.node.directory.with_suffix(".json").write_text(json.dumps(status, indent=1))
         return statuses
-
-    async def summary(self) -> JsonObject:
-        """The figures of the run so far."""
-        probes, seconds = [member.probe for member in self.members], self.seconds
-        return {
-            "spec": self.spec.model_dump(mode="json", include={"inner", "outer", "sync", "limits"}),
-            "parameters": sum(fragment.size for fragment in fragments_of(self.spec)),
-            "cpu_share": round(psutil.cpu_percent() / 100, 2),
-            **figures.swarm(probes, await self.statuses(), self.started, seconds),
-        }
 
     def _require_running(self) -> None:
         for member in self.members:

@@ -7,13 +7,13 @@ An owner and four members are each behind a NAT of their own, one of them symmet
 Mbit/s up and 50 down. The relay has 100 Mbit/s. Daemons are real and have the default settings.
 They train a Llama of 0.12 M parameters, each slowed to 128 tokens/s so that two cores do.
 
-relay        the first peer is stopped for 10 minutes; goal: 85 % merged into one lineage
-vpn          a second, shared network and no relay; goal: every pair is connected directly
-moved        the owner's router gets a new address; goal: everybody is back within 2 minutes
+relay        the first peer is stopped for 10 minutes
+vpn          a second, shared network and no relay
+moved        the owner's router gets a new address
 moved-port   the same without a relay, where the owner and one member can be dialed
-slow         1.5 s of round trip between any two hosts, 2 % loss each way, BBR; goal: all merge
+slow         1.5 s of round trip between any two hosts, 2 % loss each way, BBR
 slow-cubic   the same with Cubic, the usual default, which backs off at each loss as BBR does not
-narrow-relay the relay has 0.5 Mbit/s up; goal: 85 % merged, and its queue is mostly empty
+narrow-relay the relay has 0.5 Mbit/s up
 soak         see `benchmarks.network.homes_soak`; the owner's link is not shaped
 """
 

@@ -5,9 +5,10 @@
 Three nodes of the tiny model on this machine, merging all the time; nobody looks at their pages.
 Memory is the proportional set size where Linux tells it: pages that several processes share, torch
 above all, are divided among them, so that they add up. A machine that runs one node only pays
-more of them: the resident size is the upper bound.
+more of them: the resident size is the upper bound. In the end one node is paused.
 """
 
+import subprocess
 import time
 from statistics import median
 
@@ -17,11 +18,13 @@ from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 OUTPUT = RESULTS / "node_cost"
-NODES = 3
-WINDOW_S = 30.0
+NODES = ("node-1", "node-2", "node-3")
+WINDOW_S = 20.0
 PROCESSES = {
     "daemon": "daemon",
     "p2pd": "network (p2pd)",
@@ -32,7 +35,7 @@ PROCESSES = {
 
 def measure() -> JsonObject:
     with running_swarm(RunSpec(name="node-cost")) as swarm:
-        nodes = [swarm.join(f"node-{number}") for number in range(1, NODES + 1)]
+        nodes = [swarm.join(name, invite=swarm.first.invite_for(name)) for name in NODES]
         for node in nodes:
             node.until("merges", merged_together(6))
         before = [(node.get(), _used(node)) for node in nodes]
@@ -46,8 +49,16 @@ def measure() -> JsonObject:
                 nodes, before, after, strict=True
             )
         ]
-        spec = swarm.first.spec
-    return {**machine(), "seconds": seconds, "nodes": rows, "spec": spec}
+        found = {**machine(), "seconds": seconds, "nodes": rows, "spec": swarm.first.spec}
+        for node in nodes[1:]:
+            node.leave()
+        return found | {"paused_bytes": _paused_bytes(nodes[0])}
+
+
+def _paused_bytes(node: NodeProcess) -> int:
+    subprocess.run(cli_command("pause", "--dir", str(node.directory)), check=True)
+    node.until("the pause", lambda told: told["state"] == "paused" and not told["fragments"])
+    return tree_bytes(node.daemon().pid)
 
 
 def _processes(node: NodeProcess) -> dict[str, psutil.Process]:
@@ -125,7 +136,8 @@ def report(result: JsonObject) -> str:
             (
                 f"Beside the learner: {beside:.1%} of a core, "
                 f"{1000 * beside * result['seconds'] / middle('merges'):.0f} ms of processor time "
-                f"per merge; {middle('disk_bytes') / 1e6:.0f} MB on disk."
+                f"per merge; {middle('disk_bytes') / 1e6:.0f} MB on disk. "
+                f"Paused, it holds {result['paused_bytes'] / 1e6:.0f} MB."
             ),
         ]
     )

@@ -2,7 +2,7 @@
 
     python -m benchmarks.node.disk_writes [--minutes 30] [--members 2] [--upload 20mbit]
 
-A first peer and real members follow a run with the defaults of new runs. Their learners sleep
+A first peer and real members follow a run with the defaults of 0.3.0. Their learners sleep
 through each step and add noise, and write a checkpoint of the size of Adam's moments. The count is
 the kernel's, for the whole process tree of each daemon. It starts once every member trains, so it
 leaves out the download, and it leaves out the save with which a daemon ends. Linux only.
@@ -23,17 +23,29 @@ from benchmarks.harness.daemons import Daemon, NodeProcess
 from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
-from benchmarks.links.large import MODEL
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S
+from p2pdiloco_daemon.storage.write_budget import DAY_S
 from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
 
 PACED = Executed((sys.executable, "-m", "benchmarks.harness.paced_node"))
 SAMPLE_S = 10.0
 IN_MEMORY = ("tmpfs", "ramfs")
+MODEL = ModelSpec(
+    config={
+        "model_type": "llama",
+        "vocab_size": 49152,
+        "hidden_size": 576,
+        "intermediate_size": 1536,
+        "num_hidden_layers": 30,
+        "num_attention_heads": 9,
+        "num_key_value_heads": 3,
+        "tie_word_embeddings": True,
+    }
+)
+"""The shape of SmolLM2-135M."""
 
 
 def measure(root: Path, options: argparse.Namespace) -> tuple[RunSpec, dict[str, JsonObject]]:
@@ -107,13 +119,11 @@ def report(result: JsonObject, options: argparse.Namespace) -> str:
         ]
         for name, each in result["daemons"].items()
     ]
-    is_met = max(map(_per_day, result["daemons"].values())) <= BYTES_PER_DAY
     return (
         f"All weights of {result['num_parameters'] / 1e6:.1f} M parameters for "
         f"{options.minutes:g} minutes, with uplinks of {options.upload}, on "
-        f"{result['file_system']}; {result['cpus']} cores, load average {result['load_average']}. "
-        f"The goal of at most {BYTES_PER_DAY / 1e9:.0f} GB a day is "
-        f"{'met' if is_met else 'missed'}.\n\n{table(columns, rows)}"
+        f"{result['file_system']}; {result['cpus']} cores, load average {result['load_average']}."
+        f"\n\n{table(columns, rows)}"
     )
 
 

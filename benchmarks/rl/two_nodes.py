@@ -1,6 +1,7 @@
 """Trains a run that has code of its own on two real daemons, and counts their core-seconds."""
 
 import time
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import fmean
@@ -11,7 +12,6 @@ import psutil
 from benchmarks.harness.launchers import Launcher
 from benchmarks.harness.reporting import machine
 from benchmarks.harness.swarm import Swarm
-from benchmarks.rl.swarm import Curve
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
@@ -23,6 +23,9 @@ from p2pdiloco_daemon.export.checkpoint import newest_states
 NODES = ("node-1", "node-2")
 POLL_S = 1.0
 STEP_TIMEOUT_S = 600.0
+
+Shares = dict[int, dict[str, float]]
+"""The mean reward of each node's share, by step."""
 
 
 @dataclass(frozen=True)
@@ -58,36 +61,39 @@ def train(swarm: Swarm, num_steps: int, launcher: Launcher | None = None) -> Tra
     assert spec.code_digest
     for name in NODES:
         swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
-    curve, cpu_s, has_drafted = _watch(swarm, num_steps)
+    shares, cpu_s, has_drafted = _watch(swarm, num_steps)
     swarm.leave()
-    assert not curve.blamed, curve.accusations()
     directories = [swarm.nodes[name].directory for name in NODES]
     states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
     state = max(states, key=lambda each: each.version)
     model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
     set_weights(model, spec, [state.anchor])
-    rewards = [fmean(curve.rewards[step].values()) for step in sorted(curve.rewards)]
+    rewards = [fmean(shares[step].values()) for step in sorted(shares)]
     return Trained(model, state.version, rewards, cpu_s, has_drafted)
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[Curve, dict[int, float], bool]:
-    """Returns what was seen, the CPU time at which each version appeared, and `has_drafted`."""
-    curve, started, has_drafted = Curve(), time.monotonic(), False
+def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], bool]:
+    """Returns the rewards, the CPU time at which each version appeared, and `has_drafted`."""
+    started, version, has_drafted = time.monotonic(), 0, False
+    shares: Shares = defaultdict(dict)
     cpu_s: dict[int, float] = {}
-    while max(cpu_s, default=0) < num_steps:
+    while version < num_steps:
         time.sleep(POLL_S)
         now_s = time.monotonic() - started
         assert now_s < num_steps * STEP_TIMEOUT_S, f"not within {STEP_TIMEOUT_S:.0f} s a step"
         for node in swarm.nodes.values():
             assert node.is_alive, node.words()
             if status := node.status():
-                curve.look(now_s, node.name, status)
+                assert not any("not true" in e["text"] for e in status["events"]), node.words()
+                for step, reward in status["reward_curve"]:
+                    shares[step][node.name] = reward
+                version = max([version, *(each["version"] for each in status["fragments"])])
                 has_drafted |= (status["rollouts"] or {}).get("draft_acceptance") is not None
-        if curve.versions and (version := curve.versions[-1][1]) not in cpu_s:
+        if version and version not in cpu_s:
             cpu_s[version] = _children_cpu_s()
-            shares = list(curve.rewards.get(version - 1, {}).values())
-            print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {shares}", flush=True)
-    return curve, cpu_s, has_drafted
+            rewards = list(shares.get(version - 1, {}).values())
+            print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {rewards}", flush=True)
+    return shares, cpu_s, has_drafted
 
 
 def _children_cpu_s() -> float:

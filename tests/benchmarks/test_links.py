@@ -1,30 +1,13 @@
-"""The figures of the slow-link benchmarks do not flatter a run."""
-
-from pathlib import Path
+"""The learners and drafts of the slow-link benchmarks."""
 
 import numpy as np
 import pytest
 
 from benchmarks.harness.paced_learner import DRIFT, PacedTrainer
 from benchmarks.harness.pinned import pinned
-from benchmarks.links import figures
-from benchmarks.links.probe import Probe
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-
-
-def test_merges_that_stop_or_never_begin_make_a_long_interval() -> None:
-    assert figures.longest_interval([20.0, 10.0], 100.0) == 80.0
-    assert figures.longest_interval([], 100.0) == 100.0
-
-
-def test_only_merged_versions_that_several_members_held_are_compared(tmp_path: Path) -> None:
-    probes = [Probe(directory=tmp_path, name=name, step_s=1) for name in "ab"]
-    for probe, digests in zip(probes, ("0123", "01x"), strict=True):
-        for version, digest in enumerate(digests):
-            probe.log("state", fragment=0, version=version, digest=digest)
-    assert figures.agreement(probes) == {"versions_compared": 2, "versions_identical": 1}
 
 
 def test_a_paced_trainer_keeps_its_share_of_the_steps_that_were_never_read() -> None:

@@ -10,7 +10,7 @@ from benchmarks.links import figures, probe
 from benchmarks.links.peers import paced_step
 from benchmarks.links.probe import Probe
 from benchmarks.links.scarce import BATCH_SIZE, HIVEMIND, JOB, TORCHFT
-from benchmarks.links.scarce_report import better_opponent, verdict
+from benchmarks.links.scarce_report import better_opponent
 from benchmarks.links.training import Workload, weights_of
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco_daemon.status.view import JsonObject
@@ -27,15 +27,6 @@ def test_an_opponent_is_not_better_for_a_loss_that_it_bought_with_time() -> None
     assert better_opponent(race(1.27, 600.0)) is TORCHFT_RUN
     assert better_opponent(race(1.27, 310.0)) is not TORCHFT_RUN
     assert better_opponent({"torchft": TORCHFT_RUN}) is None
-
-
-@pytest.mark.parametrize(
-    ("loss", "seconds", "word"),
-    [(1.28, 150.0, "met"), (1.29, 100.0, "missed"), (1.2, 151.0, "missed")],
-)
-def test_the_goal_takes_both_the_loss_and_the_time(loss: float, seconds: float, word: str) -> None:
-    ours = {"p2pdiloco": {"loss": loss, "seconds": seconds}}
-    assert f"**{word}**" in verdict(race(1.3, 400.0) | ours)
 
 
 def test_the_opponents_train_on_all_of_the_tokens() -> None:

@@ -50,7 +50,7 @@ def test_transfers_share_an_uplink_and_do_not_exceed_it() -> None:
 
 
 def test_a_speed_up_counts_the_time_to_the_final_model() -> None:
-    cell, ladder = AdapterCell(1, steps=100), {100: 2.4, 200: 2.3, 400: 2.2}
+    cell, ladder = AdapterCell(steps=100), {100: 2.4, 200: 2.3, 400: 2.2}
     runs = ({"loss": 2.2, "time_share": share} for share in (1, 1.25))
     assert [speed_up(run, cell, ladder) for run in runs] == pytest.approx([4, 3.2])
 
@@ -68,7 +68,7 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     rows = ({"question": f"What is {n} + {n}?", "answer": f"#### {2 * n}"} for n in range(7000))
     (tmp_path / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
     job = AdapterJob(tmp_path / "sums.jsonl", tmp_path, pretraining_steps=1)
-    cell = AdapterCell(1, speeds=(1.0, 1.0), steps=12, is_relayed=True)
+    cell = AdapterCell(speeds=(1.0, 1.0), steps=12, is_relayed=True)
     run = job.swarm(cell, job.spec(24, 0, "0.3", {}))
     assert run["loss"] < job.alone(1, Alone(4, 5e-3), 0)["loss"] and not run["named"]
     assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn

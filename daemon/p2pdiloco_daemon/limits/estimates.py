@@ -1,7 +1,7 @@
 """Estimates the memory and disk that a node needs.
 
 The estimates follow from the spec alone, so a node knows before it downloads anything.
-`benchmarks/node/memory.py` compares them with a real node.
+`benchmarks/finetuning/real_size.py` compares them with real nodes.
 """
 
 import math
