@@ -3,28 +3,9 @@
 The names exported here are the public API (docs/reference/api.md). Each is imported on first use.
 Those that attach a script do I/O, so they live in the daemon's package.
 
-_compat      Keeps the names of earlier releases working after a move or a rename.
-bandwidth/   Measures the uplink, and shares it out.
-compress/    Codecs that turn outer gradients into bytes and back.
-data/        Turns users' files into training examples: readers, shards and streams.
-display      Formats ids, durations and untrusted text for logs, terminals and pages.
-errors       The error tree.
-export/      Writes a run's results: checkpoint, GGUF file and model card.
-files/       Rules for the files that a spec or its data names.
-learn/       The inner loop and the evaluation of a local model.
-limits/      The user's limits on a node, and when they pause it.
-models/      Models: presets, checkpoints, adapters, and how they fit a machine.
-node         The node: one state machine from events to actions.
-optim/       Tensor maths of the outer loop; each formula with its paper.
-pacing/      When a sync is due, and how long a busy machine may defer it.
-protocol/    Pure state machines: events in, actions out, time as an argument.
-recipes/     The settings that new runs get.
-registry     The merge rules, codecs, optimizers, environments and tasks that a spec can name.
-rollout/     Batched generation whose tokens anyone can verify.
-simulation/  Runs the production protocol code in virtual time.
-spec/        The run spec: what a run trains and how.
-strategies/  Strategies that combine learners.
-tasks/       What a run learns.
+Begin with `spec/`, which says what a run trains and how. `node.py` is a member's state machine: it
+is built from `protocol/`, and leaves the merges to one of the `strategies/`. Their arithmetic is in
+`optim/`. ARCHITECTURE.md has a map of all packages.
 """
 
 from importlib import import_module

@@ -1,8 +1,5 @@
 """Codecs that turn outer gradients into bytes and back.
 
-Read first:
-quantize        The interface of a codec, which packs one piece of a vector.
-codec           The payload format: a header, then zstd frames of quantized pieces.
-sparse          The codec `sparse`: the largest values of each chunk, in 2 bits.
-error_feedback  Error feedback: what was not merged enters the next contribution.
+`quantize.py` has the interface of a codec, which packs one piece of a vector, and `codec.py` frames
+the pieces as a payload. New runs use `sparse.py`, with `error_feedback.py` for what it leaves out.
 """

@@ -1,5 +1,5 @@
-"""The user's limits on a node (docs/how-to/member.md). Read in this order:
+"""The user's limits on a node (docs/how-to/member.md).
 
-settings  The limits, and their text form.
-decision  Decides whether a node runs or pauses, why, and until when.
+`settings.py` has the limits and their text form. From them, `decision.py` tells whether the node
+runs or pauses, why, and until when.
 """

@@ -1,9 +1,6 @@
 """Tensor maths of the outer loop; each formula with its paper.
 
-Read first:
-fragments     Assigns tensors to fragments by balanced tensor fragmentation.
-merge         Merging the outer gradients of several learners into one.
-outer         The outer step: SGD with Nesterov momentum on a merged outer gradient.
-replica       The node's copy of the swarm's parameters, and the arithmetic on it.
-robust_merge  The merge of a robust run: bound, merge, sparsify, then clip.
+`fragments.py` divides a model into fragments. `merge.py` combines the learners' outer gradients of
+one fragment, and `outer.py` steps along the result. `replica.py` applies both to the node's copy of
+the model, by way of `robust_merge.py` in a robust run.
 """

@@ -2,10 +2,8 @@
 
 The defaults of the spec itself never change, since signed runs rely on them.
 
-Read first:
-kinds    The recipes of `defaults = "0.4"` and "0.3": one function for each kind of run.
-resolve  Fills in the keys that a draft leaves out, from the recipe of its kind.
-legacy   Resolves drafts without the key `defaults`, as 0.3.0 did.
+`kinds.py` has a recipe for each kind of run, from which `resolve.py` fills in the keys that a draft
+leaves out. `legacy.py` resolves drafts without the key `defaults`, as 0.3.0 did.
 """
 
 from p2pdiloco.recipes.advice import (

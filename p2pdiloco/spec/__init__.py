@@ -1,10 +1,7 @@
 """The run spec: what a run trains and how. Its tables are imported from here.
 
-Read first:
-section  The base class and field types of the run spec's tables.
-run      The whole run spec, and the rules that span its tables.
-toml     Reads a run spec from TOML, and explains its errors.
-signed   The signed spec: the bytes that travel, and their verification.
+`run.py` has the whole spec, whose tables derive from `section.py`. An owner writes it as the TOML
+that `toml.py` reads, and members get it as the bytes that `signed.py` verifies.
 """
 
 from p2pdiloco.spec.data import (

@@ -1,11 +1,7 @@
 """What a run learns. A task is one file here and one line in `registry.TASKS`.
 
-base    What a task is: a model, a trainer that makes steps of its batches, a score, and an export.
-chat    The task `chat`: predict the assistant's turns of conversations.
-rl/     Reinforcement learning: environments, episodes, losses and verification.
-script  The task `script`: each member's own program trains the model.
-text    The task `text`: predict every token of documents.
-vision  The task `vision`: tell the class of an image.
+`base.py` says what a task provides: a model, a trainer, a score and an export. Read `text.py` as
+the plainest one, and `rl/` for reinforcement learning.
 """
 
 from typing import TYPE_CHECKING

@@ -1,8 +1,5 @@
 """Identities, invites, and the certificates that admit a peer.
 
-Read first:
-identity     A node's identity: an Ed25519 key file, its peer id, and signatures.
-invite       Invites: one line of text that lets a stranger find and check a run.
-certificate  Membership certificates: Ed25519 signature chains from owner to peer.
-gate         Admission control for the peers of a members-only run.
+A node has an `identity.py`, and finds its run by an `invite.py`. That yields a `certificate.py`, a
+chain of signatures from the owner, which the `gate.py` of every other peer checks.
 """

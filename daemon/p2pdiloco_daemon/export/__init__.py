@@ -1,7 +1,5 @@
 """Exports a run's model, and runs an exported one.
 
-checkpoint  Exports a node's model as a Hugging Face checkpoint.
-classify    Classifies images with an exported checkpoint of the vision task.
-generate    Generates text with an exported checkpoint: continuations and chat.
-push        Uploads an export to the Hugging Face hub.
+`checkpoint.py` writes a node's model in Hugging Face's format. `generate.py` and `classify.py` run
+the result, and `push.py` uploads it.
 """

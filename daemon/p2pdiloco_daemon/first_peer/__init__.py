@@ -1,8 +1,5 @@
 """The owner's peer: it admits newcomers, follows the merges and keeps the best model.
 
-Read in this order:
-
-app        Builds and runs the parts.
-observer   Its node without a learner, with the `evaluator` and the `retention` of states.
-directory  Its files, through which the owner's commands work.
+`app.py` builds and runs the parts. `observer.py` is its node without a learner, which feeds
+`evaluator.py` and `retention.py`. The owner's commands work through the files of `directory.py`.
 """

@@ -1,6 +1,5 @@
-"""The learner process, and the daemon's side of it. Read in this order:
+"""The learner process, and the daemon's side of it.
 
-messages  What the two sides say to each other.
-learner   The daemon's side; `attached` adapts it to a user's script.
-loop      The process's side: inner steps, with the `fragment_server` in between.
+The two sides exchange `messages.py`. The daemon's is `learner.py`, which `attached.py` adapts to a
+user's script. The process runs `loop.py`: inner steps, with `fragment_server.py` in between.
 """

@@ -1,7 +1,5 @@
 """Pause, limits and leaving (docs/how-to/member.md). Nothing here imports torch or hivemind.
 
-Read in this order:
-
-controller  Enforces the limits: takes `requests`, reads `sensors`, stops the node.
-resources   Checks that this machine has the memory and disk that `estimates` names.
+`controller.py` enforces the limits: it takes `requests.py`, reads `sensors.py` and stops the node.
+`resources.py` checks that this machine has the memory and disk that `estimates.py` names.
 """

@@ -1,6 +1,6 @@
-"""A member's node: startup, standby and status. Read in this order:
+"""A member's node: startup, standby and status.
 
-standby  Serves the page and waits out a pause, then imports torch.
-app      Builds the parts in dependency order; `assembly` has those that the first peer shares.
-status   Builds the status, from the `reporter` of a running core.
+`standby.py` serves the page and waits out a pause, before torch is imported. `app.py` then builds
+the parts in dependency order, with `assembly.py` for those that the first peer shares. `status.py`
+builds the status, from the `reporter.py` of a running core.
 """

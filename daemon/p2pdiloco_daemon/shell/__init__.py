@@ -1,6 +1,5 @@
-"""Runs the core, and carries out its actions. Read in this order:
+"""Runs the core, and carries out its actions.
 
-node_shell   The loop: events in, a handler for each action.
-catch_up     The handlers that fetch records, snapshots and merges.
-strategies/  The handlers of each strategy.
+`node_shell.py` is the loop: events in, and a handler for each action. `catch_up.py` has the
+handlers that fetch records, snapshots and merges, and `strategies/` those of each strategy.
 """

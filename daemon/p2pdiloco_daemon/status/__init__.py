@@ -1,6 +1,5 @@
-"""The node's status as page, JSON and metrics. Read in this order:
+"""The node's status as page, JSON and metrics.
 
-view       The schema, which `figures` and `metrics` format.
-diagnosis  Derives the node's state and sentence from facts.
-app        Serves them on loopback.
+`view.py` is the schema, and `diagnosis.py` derives the node's state and sentence from facts.
+`app.py` serves them on loopback, formatted by `figures.py` and `metrics.py`.
 """

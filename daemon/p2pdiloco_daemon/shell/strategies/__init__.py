@@ -1,5 +1,4 @@
-"""The I/O of each strategy. Read in this order:
+"""The I/O of each strategy.
 
-base     The interface, and what all strategies share.
-quorum/  The default strategy.
+`base.py` has the interface and what all strategies share. Go on with `quorum/`, the default.
 """

@@ -6,11 +6,7 @@ An environment depends only on its seed and the answers, never on a clock or the
 node can rerun a lost trajectory or recompute a peer's reward. Answers are untrusted text: they are
 parsed, never evaluated.
 
-calculator  The environment `calculator`: `sums` with a tool that does the arithmetic.
-guess       The environment `guess`: find a number from the hints "more" and "less".
-reasoning   The environment `reasoning-gym:NAME`: questions from that optional package.
-sums        The environment `sums`: add two numbers in a single turn.
-tools       Tools for the policy: a turn that calls one gets its result.
+`sums.py` is the plainest environment. `calculator.py` adds a tool to it, by way of `tools.py`.
 """
 
 from collections.abc import Sequence

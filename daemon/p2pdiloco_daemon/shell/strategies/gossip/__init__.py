@@ -1,4 +1,4 @@
-"""The I/O of gossip: vectors are exchanged with partners and mixed. Start with:
+"""The I/O of gossip: vectors are exchanged with partners and mixed.
 
-handlers  Runs the rounds, by `vectors` for the exchange and `outer_step` for the arithmetic.
+`handlers.py` runs the rounds, by `vectors.py` for the exchange and `outer_step.py` for the maths.
 """

@@ -1,4 +1,4 @@
-"""The I/O of quorum merges. Start with:
+"""The I/O of quorum merges.
 
-handlers  Prepares contributions; at the synchronizer, pulls and merges them.
+Begin with `handlers.py`, which prepares contributions, and pulls and merges them at a synchronizer.
 """
