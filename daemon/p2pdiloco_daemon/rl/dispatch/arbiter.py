@@ -31,21 +31,32 @@ class Arbiter:
         self._step_aside = step_aside
         self._disputes = Disputes()
         self._lock = asyncio.Lock()
+        self._has_agreed = False
+        """Whether the code has ever given a peer's result here."""
 
     async def weigh(
-        self, peer: PeerId, data: bytes, verdict: Verdict, *, ended: bool, recheck: Recheck | None
+        self,
+        peer: PeerId,
+        data: bytes,
+        verdict: Verdict,
+        *,
+        ended: bool,
+        recheck: Recheck | None,
+        asks_again: bool = True,
     ) -> Verdict:
         """Returns the verdict that holds, given the worker's. A failure that the peer reports is
-        doubted only with a `recheck`: a dispatcher passes on those of others."""
+        doubted only with a `recheck`: a dispatcher passes on those of others. Without `asks_again`
+        there is no second opinion."""
         if not verdict.result and (verdict.refusal or not ended):
             return verdict
         episode = await asyncio.to_thread(unpack, data)
         if verdict.result:
-            finding = await self._on_dispute(episode, verdict, ended)
+            second = await self._second_opinion(episode, ended) if asks_again else None
+            finding = self._on_dispute(verdict, second)
         elif episode.has_failed:
             finding = await self._on_failure(episode, recheck) if recheck else None
         else:
-            finding = Finding.AGREES
+            finding, self._has_agreed = Finding.AGREES, True
         subject = episode.step, (verdict.is_invalid and verdict.result) or episode.tokens
         now = asyncio.get_running_loop().time()
         if not (finding and self._disputes.convicts(peer, finding, subject, now)):
@@ -56,9 +67,9 @@ class Arbiter:
         self._step_aside(f"the run's code fails here and not at other members: {verdict.result}")
         return verdict
 
-    async def _on_dispute(self, episode: Episode, first: Verdict, ended: bool) -> Finding | None:
-        if (second := await self._second_opinion(episode, ended)) is None:
-            return None
+    def _on_dispute(self, first: Verdict, second: Verdict | None) -> Finding | None:
+        if second is None:  # Code that has never run here does not merely waver.
+            return Finding.FAILS_HERE if first.is_unchecked and not self._has_agreed else None
         if first.is_unchecked:
             return Finding.FAILS_HERE if second.is_unchecked else Finding.WAVERS
         return Finding.PEER_DIFFERS if second.result == first.result else Finding.WAVERS

@@ -68,7 +68,11 @@ class Checker:
         found = await self._of_worker(step, [data], (0,) if replays else (), ended)
         if found is None:  # A second opinion would come from the same process as the first.
             [verdict] = await asyncio.to_thread(self._transcripts, step, [data], ended)
-            return verdict.excused() if self.arbiter else verdict
+            if self.arbiter is None:
+                return verdict
+            return await self.arbiter.weigh(
+                peer, data, verdict, ended=ended, recheck=None, asks_again=False
+            )
         if self.arbiter is None:
             return found[0]
 

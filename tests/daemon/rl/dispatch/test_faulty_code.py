@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import product
 
 import pytest
 import rollout_swarm
@@ -33,6 +34,7 @@ from p2pdiloco.tasks.rl.environments import (
 )
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
+from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.worker.interface import Played, TurnRefused
 
 NO_PACKAGE = "ModuleNotFoundError: No module named 'grader'"
@@ -196,6 +198,30 @@ def test_a_member_whose_code_cannot_run_says_why_and_steps_aside(
     outcome = play(24, lambda name: Coding(Code(name, part, name[:4] in broken, fails=True)))
     assert sorted(outcome.aside) == broken and ANNA not in outcome.shunned
     assert all(NO_PACKAGE in reason for reason in outcome.aside.values())
+
+
+@pytest.mark.parametrize(("rate", "steps_aside"), [(1.0, True), (0.5, False)])
+def test_a_dispatcher_whose_worker_is_still_starting_steps_aside_if_its_code_never_runs(
+    rate: float, steps_aside: bool
+) -> None:
+    """It would otherwise hand out a whole step of others' episodes as failed."""
+    code, sound, reasons = Code(CLEO, "reward", rate, fails=True), Coding(Code(ANNA)), []
+    checker = Checker(
+        own=lambda: None,
+        rulebook_of=code.rules,
+        replayed_share=0.0,
+        rng=random.Random(0),
+        arbiter=Arbiter(code.rules, reasons.append),
+    )
+
+    async def script() -> None:
+        for step, trajectory in product(range(16), range(NUM_TRAJECTORIES)):
+            await sound.play(TurnId(step, trajectory, 0), b"")
+            data = (await sound.play(TurnId(step, trajectory, 1), b"")).episode
+            await checker.judge(ANNA, step, data, replays=False, ended=True, is_generator=True)
+
+    run_virtual(script())
+    assert bool(reasons) == steps_aside and all(NO_PACKAGE in reason for reason in reasons)
 
 
 def test_a_worker_that_reports_failures_which_others_do_not_have_is_not_asked() -> None:
