@@ -49,7 +49,6 @@ from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, WorkerLoa
 from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
 
 EPISODE_BYTES, LEARN_S, ROWS = 6000, 0.1, 8
-GOAL = 3.2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -280,8 +279,8 @@ def main() -> None:
     heads = ("one member", "four", "ratio", "their step", "members per merge", "values in a merge")
     text = (
         "# Rollouts over home links\n\nTrained samples per hour, with updates of 18 M values on"
-        f" 10 Mbit/s, in virtual time (`benchmarks/rl/links.py` says how). The goal is {GOAL}"
-        " in the first row. It does not show what is learnt from a sample.\n\n"
+        " 10 Mbit/s, in virtual time (`benchmarks/rl/links.py` says how)."
+        " It does not show what is learnt from a sample.\n\n"
     )
     write(arguments.results, results, text + table(("arm", *heads), rows), {"arms": ARMS})
 

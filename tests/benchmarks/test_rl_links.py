@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rl.links import GOAL, Workload, measure
+from benchmarks.rl.links import Workload, measure
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S
 
 SHORT = Workload(rollouts_s=8.0, num_groups=2, steps=(0, 3))
@@ -34,7 +34,7 @@ def test_no_round_waits_for_a_member_whose_share_is_empty(tmp_path: Path) -> Non
 
 
 @pytest.mark.exhaustive
-def test_four_members_reach_the_goal(tmp_path: Path) -> None:
+def test_four_members_on_home_links_train_over_three_times_the_samples(tmp_path: Path) -> None:
     workload = Workload(steps=(2, 5))
     one, four = (measure(workload, n, tmp_path / str(n))["samples_per_hour"] for n in (1, 4))
-    assert four >= GOAL * one
+    assert four >= 3.2 * one
