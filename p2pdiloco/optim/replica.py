@@ -93,7 +93,6 @@ class Replica:
         outer_momentum: float,
         wire: WireFormat,
         merge_rule: MergeRule,
-        norm_ratio_max: float = NORM_RATIO_MAX,
         paced_inner_steps: int | None = None,
         allows_zero: bool = False,
         stores_momentum: bool = True,
@@ -119,7 +118,6 @@ class Replica:
         self._outer_momentum = outer_momentum
         self.wire = wire
         self._merge_rule = merge_rule
-        self._norm_ratio_max = norm_ratio_max
         self._paced_inner_steps = paced_inner_steps
         self._allows_zero = allows_zero
         self._density = density
@@ -233,10 +231,6 @@ class Replica:
         delta = self.open(fragment, payload)
         self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
         return delta
-
-    def decode_contribution(self, fragment: int, payload: Buffer) -> Vector:
-        """Checks a contribution and returns it as float32[size]."""
-        return self.check_contribution(fragment, payload)[:]
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
         """Applies the same checks to a decoded outer gradient or a part of one."""
@@ -441,10 +435,10 @@ class Replica:
         over the anchor would cost several times the rest of the check."""
         if self.fragments[base.fragment].holds_buffers:
             return BUFFER_NORM_MAX
-        floor = self._norm_ratio_max * (ANCHOR_RMS_MIN * math.sqrt(base.anchor.size))
+        floor = NORM_RATIO_MAX * (ANCHOR_RMS_MIN * math.sqrt(base.anchor.size))
         if self.is_sparse and length <= floor:
             return floor
-        return max(self._norm_ratio_max * norm_of_parts(pieces(base.anchor)), floor)
+        return max(NORM_RATIO_MAX * norm_of_parts(pieces(base.anchor)), floor)
 
     def _check_norm(self, length: float, state: FragmentState) -> None:
         limit = self._norm_limit(state, length)

@@ -128,7 +128,7 @@ def merge_fragment(
     for learner, replica in zip(learners, replicas, strict=True):
         local = flatten(fragment, learner.parameters())
         contribution = replica.encode_outer_gradient(p, version, local)
-        parts.append((synchronizer.decode_contribution(p, contribution), weight))
+        parts.append((synchronizer.check_contribution(p, contribution)[:], weight))
     payload = synchronizer.merge(p, parts)
     for learner, replica in zip(learners, replicas, strict=True):
         state = replica.apply(p, version + 1, payload)

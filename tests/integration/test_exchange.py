@@ -270,11 +270,10 @@ def test_a_full_inbox_says_busy(swarm: Swarm, nodes: list[Node]) -> None:
         swarm.run(a.exchange.send(b.peer, b"hello"))
 
 
-def test_garbage_is_refused_with_a_reason_and_counted(swarm: Swarm, nodes: list[Node]) -> None:
+def test_garbage_is_refused_with_a_reason(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     with pytest.raises(Refused, match="400 not a message"):
         swarm.run(a.exchange.send(b.peer, b"garbage"))
-    assert b.traffic.refused_messages == 1
 
 
 @pytest.mark.parametrize("peer", ["0", "1", "z", "a/b", "z" * 128, "1" * 128])

@@ -203,7 +203,6 @@ class _Server:
         try:
             taken = self.on_message(sender(), body)
         except PeerError as error:
-            self.traffic.refused_messages += 1
             raise web.HTTPBadRequest(text=str(error)) from error
         if not taken:
             raise web.HTTPServiceUnavailable(text="inbox full", headers={"Retry-After": "1"})

@@ -73,8 +73,6 @@ class Traffic:
     uplink: Uplink = field(default_factory=Uplink)
     up: Counter[str] = field(default_factory=Counter)
     down: Counter[str] = field(default_factory=Counter)
-    refused_messages: int = 0
-    """The number of invalid messages from peers."""
     relay_limit: str | None = None
     """A sentence on the relay that allows less than the uplink carries, if there is one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
@@ -159,13 +157,13 @@ async def send_body(
 
 
 @asynccontextmanager
-async def serving_on_tcp(app: web.Application, address: str = "127.0.0.1") -> AsyncIterator[str]:
-    """Serves `app` on a free port of `address`; gives its URL, without a slash at the end."""
+async def serving_on_tcp(app: web.Application) -> AsyncIterator[str]:
+    """Serves `app` on a free port of loopback; gives its URL, without a slash at the end."""
     runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_TIMEOUT_S, access_log=None)
     await runner.setup()
     try:
-        await web.TCPSite(runner, address, 0).start()
-        yield f"http://{address}:{runner.addresses[0][1]}"
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
 

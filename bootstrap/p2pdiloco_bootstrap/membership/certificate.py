@@ -151,11 +151,6 @@ def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: s
             raise CertificateError(Refusal.FORGED)
 
 
-def is_granted(grant: Grant, run_id: str, owner: str) -> bool:
-    signed = grant_bytes(run_id, grant.invite, grant.expires_at)
-    return verify_with_key(owner, signed, grant.signature)
-
-
 def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | None) -> bool:
     """Verifies a link's countersignature: the `sponsor`'s, or without one the owner's."""
     if link.countersignature is None:

@@ -20,8 +20,6 @@ NUM_PROMPTS = 8000
 NUM_FACTS = 4
 BLIND_REWARD = 1 / len(COLORS)
 """That of the best policy that ignores the prompt, since all colors are equally likely."""
-COPYING_REWARD = 1 / NUM_FACTS
-"""That of a policy that names any color of the prompt."""
 
 INSTRUCTION = "Answer briefly."
 SAMPLE_QUESTION = "The kite is green. The sofa is red. What color is the kite?"
@@ -46,8 +44,8 @@ def write_reading_task(folder: Path) -> None:
         file.writelines(f"{json.dumps(row)}\n" for row in questions(NUM_PROMPTS))
 
 
-def questions(count: int, seed: int = 0) -> Iterator[dict[str, JsonValue]]:
-    rng = random.Random(seed)
+def questions(count: int) -> Iterator[dict[str, JsonValue]]:
+    rng = random.Random(0)
     for _ in range(count):
         facts = list(
             zip(rng.sample(_THINGS, NUM_FACTS), rng.sample(COLORS, NUM_FACTS), strict=True)

@@ -31,7 +31,7 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.store import Store, StoredFragment, StoredMerge
+from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, Store, StoredFragment, StoredMerge
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, TokenBucket
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
@@ -225,7 +225,7 @@ class LineageLog:
         p, version, deferred = state.fragment, state.version, self._deferred[state.fragment]
         if p in self._switches:
             return
-        every, num_kept = period or self._store.snapshot_every, PERIODS_PER_STATE * (period or 0)
+        every, num_kept = period or SNAPSHOT_PERIOD, PERIODS_PER_STATE * (period or 0)
         if is_shared := version % max(every, self._depth) == 0:
             deferred.begin_period(version)
         if not self._store.wants_snapshot(p, version, period):

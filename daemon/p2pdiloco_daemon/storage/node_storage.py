@@ -190,11 +190,6 @@ class NodeStorage:
 
     # ---------------------------------------------------------------- rounds that we run
 
-    @property
-    def num_rounds(self) -> int:
-        """The number of open rounds."""
-        return len(self._rounds)
-
     def open_round(self, round_id: RoundId) -> None:
         """Starts collecting contributions for a round, until it is committed or dropped."""
         self._rounds.setdefault(round_id, OpenRound())

@@ -63,6 +63,9 @@ from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
+SNAPSHOT_PERIOD = 4
+"""Dense merges between two snapshots."""
+SNAPSHOTS_KEPT = 2
 LEASED_MAX = 2
 """Old snapshots of a fragment kept for readers, beside the newest two."""
 
@@ -107,8 +110,6 @@ class Store:
         directory: Path,
         num_fragments: int,
         *,
-        snapshot_every: int = 4,
-        max_snapshots: int = 2,
         read_only: bool = False,
         is_locked: bool = False,
         has_scratch_files: bool = True,
@@ -119,11 +120,8 @@ class Store:
         holds `lock_directory`. Raises UserError if another daemon has it, and StoreError if it is
         not writable.
         """
-        assert snapshot_every >= 1 and max_snapshots >= 1
         self.directory = directory
-        self.snapshot_every = snapshot_every
         self.num_bytes_written = 0
-        self._max_snapshots = max_snapshots
         self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
         self._fallbacks = [directory / FALLBACK / f.relative_to(directory) for f in self._fragments]
         self.parts = PartFiles(self._fragments)
@@ -135,7 +133,7 @@ class Store:
             pairs = zip(self._fallbacks, self._fragments, strict=True)
             self._fragments = [kept if kept.exists() else folder for kept, folder in pairs]
             return
-        kept = max_snapshots + 1 + LEASED_MAX
+        kept = SNAPSHOTS_KEPT + 1 + LEASED_MAX
         self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """The digests of the states that were verified most recently."""
         self._verified_merges: deque[str] = deque(maxlen=kept * num_fragments)
@@ -271,9 +269,9 @@ class Store:
         self._write(path, head, [payload])
 
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
-        """Whether a snapshot is due: at multiples of `every` (by default `snapshot_every`), which
+        """Whether a snapshot is due: at multiples of `every` (by default `SNAPSHOT_PERIOD`), which
         all donors share; if the newest is older than that; or if a merge after it is missing."""
-        every = every or self.snapshot_every
+        every = every or SNAPSHOT_PERIOD
         newest = self._versions(fragment, "snapshot")[-1:]
         if not newest or version % every == 0:
             return True
@@ -364,7 +362,7 @@ class Store:
         self, fragment: int, leased: Sequence[int], kept_after: int, reach: int | None
     ) -> None:
         snapshots = self._versions(fragment, "snapshot")
-        older, newest = snapshots[: -self._max_snapshots], snapshots[-self._max_snapshots :]
+        older, newest = snapshots[:-SNAPSHOTS_KEPT], snapshots[-SNAPSHOTS_KEPT:]
         if reach is not None and newest[0] > reach:
             newest = [*older[-1:], *newest]
         kept = [*[v for v in leased if v in older][:LEASED_MAX], *newest]

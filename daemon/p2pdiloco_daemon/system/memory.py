@@ -48,9 +48,9 @@ def container_limit_bytes(root: Path = _ROOT) -> int | None:
     return min((each for each in limits if each < psutil.virtual_memory().total), default=None)
 
 
-def total_host_bytes(root: Path = _ROOT) -> int:
+def total_host_bytes() -> int:
     """The memory of the container, or else of the machine."""
-    return container_limit_bytes(root) or psutil.virtual_memory().total
+    return container_limit_bytes() or psutil.virtual_memory().total
 
 
 def count_oom_kills(root: Path = _ROOT) -> int:

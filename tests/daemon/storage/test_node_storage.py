@@ -81,7 +81,7 @@ def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> 
         await asyncio.sleep(0)
         storage.drop_round(ROUND)
         await pull
-        assert not storage.num_rounds
+        assert not storage._rounds
 
     play(tmp_path, scenario)
 
@@ -95,7 +95,7 @@ def test_a_merge_that_is_dropped_meanwhile_is_not_kept(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         storage.drop_round(ROUND)
         await merging
-        assert not storage.num_rounds
+        assert not storage._rounds
         state = storage.replica.state(P)
         assert state and state.version == 0
 

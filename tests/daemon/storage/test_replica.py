@@ -79,7 +79,7 @@ def test_two_replicas_that_apply_the_same_merges_agree_to_the_last_bit() -> None
     one, two = new_replica(), new_replica()
     for version in range(1, 6):
         received = [
-            one.decode_contribution(0, contribution(one, 10 * version + m)) for m in range(3)
+            one.check_contribution(0, contribution(one, 10 * version + m))[:] for m in range(3)
         ]
         payload = one.merge(0, [(delta, 1.0 + m) for m, delta in enumerate(received)])
         states = [replica.apply(0, version, payload) for replica in (one, two)]
@@ -93,7 +93,7 @@ def test_two_replicas_that_apply_the_same_merges_agree_to_the_last_bit() -> None
 def test_applying_a_lone_float32_contribution_is_the_outer_step_on_it() -> None:
     replica, local = new_replica("float32"), weights(1)
     delta = weights() - local
-    part = replica.decode_contribution(0, replica.encode_outer_gradient(0, 0, local))
+    part = replica.check_contribution(0, replica.encode_outer_gradient(0, 0, local))[:]
     state = replica.apply(0, 1, replica.merge(0, [(part, 3.0)]))
     anchor, momentum = nesterov_step(weights(), np.zeros(SIZE, np.float32), delta, 0.7, 0.5)
     assert (state.version, state.digest) == (1, make_state(0, 1, anchor, momentum).digest)
@@ -124,12 +124,12 @@ def test_nothing_works_before_the_first_state() -> None:
     )
     assert replica.state(0) is None
     with pytest.raises(StaleBaseError, match="not held yet"):
-        replica.decode_contribution(0, encode(weights(), "int8"))
+        replica.check_contribution(0, encode(weights(), "int8"))
 
 
 def test_a_contribution_of_another_shape_is_refused() -> None:
     with pytest.raises(PayloadError, match="999 values"):
-        new_replica().decode_contribution(0, encode(weights()[:999], "int8"))
+        new_replica().check_contribution(0, encode(weights()[:999], "int8"))
 
 
 def test_a_learner_that_has_not_moved_contributes_nothing() -> None:
@@ -142,7 +142,7 @@ def test_a_learner_that_has_not_moved_contributes_nothing() -> None:
 
 def test_a_zero_contribution_is_refused() -> None:
     with pytest.raises(PayloadError, match="zero"):
-        new_replica().decode_contribution(0, encode(np.zeros(SIZE, np.float32), "int8"))
+        new_replica().check_contribution(0, encode(np.zeros(SIZE, np.float32), "int8"))
 
 
 def test_where_steps_may_teach_nothing_a_merge_of_nothing_makes_the_next_version() -> None:
@@ -150,7 +150,7 @@ def test_where_steps_may_teach_nothing_a_merge_of_nothing_makes_the_next_version
     before = replica.state(0)
     assert before
     payload = replica.encode_outer_gradient(0, 0, before.anchor)
-    delta = replica.decode_contribution(0, payload)
+    delta = replica.check_contribution(0, payload)[:]
     merged = replica.merge(0, [(delta, 4.0), (delta.copy(), 1.0)])
     after = replica.apply(0, 1, merged)
     assert np.array_equal(after.anchor, before.anchor)
@@ -159,14 +159,14 @@ def test_where_steps_may_teach_nothing_a_merge_of_nothing_makes_the_next_version
 
 def test_a_huge_contribution_is_refused() -> None:
     with pytest.raises(PayloadError, match=r"norm 6\.\d+e\+08; at most 12\.4 is plausible"):
-        new_replica().decode_contribution(0, encode(weights() * np.float32(1e9), "int8"))
+        new_replica().check_contribution(0, encode(weights() * np.float32(1e9), "int8"))
 
 
 @pytest.mark.parametrize("wire", ["float32", "bf16", "int8", "int4"])
 def test_who_trained_for_long_alone_offers_what_others_take(wire: WireFormat) -> None:
     replica, far = new_replica(wire), weights(1, 50.0)
     payload = replica.encode_outer_gradient(0, 0, far)
-    delta = replica.decode_contribution(0, payload)
+    delta = replica.check_contribution(0, payload)[:]
     replica.apply(0, 1, replica.merge(0, [(delta, 1.0)]))
     direction = weights() - far
     cosine = delta @ direction / np.linalg.norm(delta) / np.linalg.norm(direction)
@@ -187,7 +187,7 @@ def test_a_diverged_learner_is_not_encoded() -> None:
 def test_a_fragment_that_starts_at_zero_can_move() -> None:
     replica = new_replica()
     replica.put(genesis(0, np.zeros(SIZE, np.float32)))
-    assert replica.decode_contribution(0, encode(weights(1, 1e-2), "int8")).any()
+    assert replica.check_contribution(0, encode(weights(1, 1e-2), "int8"))[:].any()
 
 
 def test_no_payload_is_longer_than_announced() -> None:
@@ -276,7 +276,7 @@ def test_a_flipped_bit_is_found_before_anything_is_built_upon_it(which: str) -> 
     assert caught.value.state is state
     with pytest.raises(StateDamagedError):
         replica.encode_outer_gradient(0, 0, weights(1))
-    replica.decode_contribution(0, payload)  # builds on nothing of ours
+    replica.check_contribution(0, payload)  # builds on nothing of ours
     replica.put(genesis(0, weights()))
     assert replica.apply(0, 1, payload).version == 1
 
@@ -288,4 +288,4 @@ def test_a_peer_is_not_refused_for_the_length_of_a_damaged_anchor() -> None:
     state.anchor.setflags(write=True)
     state.anchor[0] = np.nan
     with pytest.raises(StateDamagedError):
-        replica.decode_contribution(0, payload)
+        replica.check_contribution(0, payload)

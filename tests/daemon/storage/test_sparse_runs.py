@@ -281,7 +281,7 @@ def test_merges_of_the_longest_honest_contributions_are_accepted(tmp_path: Path)
         pair.theirs.replica.apply(0, 2, (await storage.merge(round_id, parts)).payload)
         group = await storage.aggregate(round_id, parts)
         assert (group.steps, group.tokens, storage.aggregated(round_id)) == (128, 640, group)
-        assert np.count_nonzero(pair.theirs.replica.decode_contribution(0, group.payload)) == 64
+        assert np.count_nonzero(pair.theirs.replica.check_contribution(0, group.payload)[:]) == 64
         storage.drop_round(round_id)
         assert storage.aggregated(round_id) is None
 
