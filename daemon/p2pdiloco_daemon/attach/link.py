@@ -17,11 +17,10 @@ from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
-from p2pdiloco_daemon.learner.control import READ_BYTES
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, node_directory, remember_last_node
-from p2pdiloco_daemon.system.processes.channel import MessageReader
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader
 
 LOCK_FILE = "attach.lock"
 """Locked by the script that uses a node's directory."""

@@ -21,10 +21,10 @@ from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, 
 from p2pdiloco_daemon.learner.listener import LearnerSlot, ScriptListener
 from p2pdiloco_daemon.learner.messages import Advise, Command, Limit, LoopEnded, Message, Stop
 from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import Connection
 from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
-from p2pdiloco_daemon.system.processes.supervisor import READ_BYTES, kept_alive
+from p2pdiloco_daemon.system.processes.supervisor import kept_alive
 
 UNREAD_BYTES_MAX = 1 << 20
 """The most unread commands before an idle script is dropped, and must attach again."""

@@ -15,8 +15,6 @@ REPORT_PERIOD_S = 0.2
 """The shortest time between two `StepsDone`. Each wakes the daemon, which costs a busy machine's
 learner 0.4 ms, and a GPU may make hundreds of steps a second."""
 
-READ_BYTES = 1 << 16
-
 DRAIN_S = 0.5
 """The time limit for the last messages, so that a hung daemon cannot block the learner's exit."""
 
@@ -48,14 +46,9 @@ class LearnerSocket:
         if self._clock() >= self._report_at:
             self._flush()
         try:
-            data = self._socket.recv(READ_BYTES)
+            return self._reader.receive(self._socket)
         except BlockingIOError:
             return []
-        except ConnectionError as error:
-            raise EOFError from error
-        if not data:
-            raise EOFError
-        return self._reader.feed(data)
 
     def post(self, message: Message) -> None:
         """Sends a message, now or at a later boundary, in order."""

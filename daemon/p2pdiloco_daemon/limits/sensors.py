@@ -9,13 +9,16 @@ from pathlib import Path
 import psutil
 
 from p2pdiloco.limits.settings import Machine
-from p2pdiloco_daemon.system.memory import container_limit_bytes
+from p2pdiloco_daemon.system.cgroups import cgroups, text_of
+from p2pdiloco_daemon.system.memory import total_host_bytes
 
 _ROOT = Path("/")
+_QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+"""For cgroups v2 and v1: the files that hold the quota and its period."""
 
 
 def this_machine() -> Machine:
-    return Machine(container_limit_bytes() or psutil.virtual_memory().total, usable_cores())
+    return Machine(total_host_bytes(), usable_cores())
 
 
 def usable_cores(root: Path = _ROOT) -> int:
@@ -46,25 +49,13 @@ def is_on_battery() -> bool | None:
 def _core_of(cpu: int, root: Path) -> str:
     """Returns a key that all hardware threads of a core share."""
     siblings = root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"
-    return _read(siblings) or str(cpu)
+    return text_of(siblings) or str(cpu)
 
 
 def _quotas(root: Path) -> Iterator[float]:
-    """Yields the quotas, in cores, of our cgroup (v2 or v1) and its ancestors."""
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, name = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
-        group = Path(name.lstrip("/"))
-        for each in (group, *group.parents):
-            folder = root / "sys/fs/cgroup" / controllers / each
-            words = " ".join(_read(folder / file) for file in files).split()
+    """Yields the quotas, in cores, of our cgroup and its ancestors."""
+    for group in cgroups("cpu", root):
+        for files in _QUOTA_FILES:
+            words = " ".join(text_of(group / file) for file in files).split()
             if len(words) == 2 and all(map(str.isdecimal, words)):  # else "max" or -1
                 yield int(words[0]) / int(words[1])
-
-
-def _read(path: Path) -> str:
-    with suppress(OSError):
-        return path.read_text(errors="replace")
-    return ""

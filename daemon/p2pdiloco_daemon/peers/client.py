@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import aiohttp
 from yarl import URL
@@ -285,15 +286,8 @@ class Exchange:
         start, stop = chunk.start, chunk.start + len(chunk.place)
         asked = {"Range": f"bytes={start}-{stop - 1}"}
         timeout = self._timeout(donor, len(chunk.place), chunk.idle_timeout_s)
-        url = self._url(donor, chunk.path)
         try:
-            async with (
-                asking(donor),
-                self._session.get(
-                    url, headers=asked, timeout=timeout, allow_redirects=False
-                ) as response,
-            ):
-                await require_success(donor, response)
+            async with self._request("GET", donor, chunk.path, timeout, headers=asked) as response:
                 got = response.headers.get("Content-Range")
                 if got != f"bytes {start}-{stop - 1}/{chunk.total_bytes}":
                     raise PeerError(
@@ -324,15 +318,8 @@ class Exchange:
         headers: Mapping[str, str] | None = None,
     ) -> Mapping[str, str]:
         """Returns the headers of a successful answer."""
-        url = self._url(peer, path)
-        async with (
-            asking(peer),
-            self._session.post(
-                url, data=data, headers=headers, timeout=limits, allow_redirects=False
-            ) as response,
-        ):
-            await require_success(peer, response)
-            return response.headers
+        async with self._request("POST", peer, path, limits, data=data, headers=headers) as answer:
+            return answer.headers
 
     async def _get(
         self,
@@ -343,14 +330,7 @@ class Exchange:
         query: Mapping[str, str] | None = None,
     ) -> tuple[bytearray, Mapping[str, str]]:
         timeout = self._timeout(peer, max_bytes, idle_timeout_s)
-        url = self._url(peer, path)
-        async with (
-            asking(peer),
-            self._session.get(
-                url, params=query, timeout=timeout, allow_redirects=False
-            ) as response,
-        ):
-            await require_success(peer, response)
+        async with self._request("GET", peer, path, timeout, params=query) as response:
             size = response.content_length
             if size is None or size > max_bytes:
                 raise PeerError(
@@ -359,6 +339,21 @@ class Exchange:
             data = bytearray(size)
             await self._receive(peer, response, memoryview(data), _kind(path))
             return data, response.headers
+
+    @asynccontextmanager
+    async def _request(
+        self, method: str, peer: str, path: str, limits: aiohttp.ClientTimeout, **options: Any
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Gives a successful response. A redirect is never followed."""
+        url = self._url(peer, path)
+        async with (
+            asking(peer),
+            self._session.request(
+                method, url, timeout=limits, allow_redirects=False, **options
+            ) as response,
+        ):
+            await require_success(peer, response)
+            yield response
 
     def _timeout(self, peer: str, num_bytes: int, idle_timeout_s: float) -> aiohttp.ClientTimeout:
         timeout_s = partial(self._traffic.round_trips.timeout_s, peer)

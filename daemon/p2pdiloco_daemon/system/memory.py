@@ -1,12 +1,12 @@
 """Reads the free memory of the host, a container or a GPU. All calls block."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
 from p2pdiloco.models.devices import best_traits
+from p2pdiloco_daemon.system.cgroups import cgroups, text_of
 
 _ROOT = Path("/")
 _CGROUP_FILES = (
@@ -19,12 +19,12 @@ _CGROUP_FILES = (
 def free_host_bytes(root: Path = _ROOT) -> int:
     """The least that the machine and our cgroups have left. Reclaimable cache counts as free."""
     free = [psutil.virtual_memory().available]
-    for group in _cgroups(root):
+    for group in cgroups("memory", root):
         stat = _counters(group / "memory.stat")
         for limit, usage, prefix in _CGROUP_FILES:
             cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
             with suppress(ValueError):  # the file is missing, or says "max"
-                free.append(int(_read(group / limit)) - int(_read(group / usage)) + cache)
+                free.append(int(text_of(group / limit)) - int(text_of(group / usage)) + cache)
     return max(0, min(free))
 
 
@@ -43,7 +43,9 @@ def free_memory_bytes(device: str) -> int:
 
 def container_limit_bytes(root: Path = _ROOT) -> int | None:
     """The lowest limit of our cgroups, if it is below the machine's memory."""
-    texts = (_read(group / files[0]) for group in _cgroups(root) for files in _CGROUP_FILES)
+    texts = (
+        text_of(group / files[0]) for group in cgroups("memory", root) for files in _CGROUP_FILES
+    )
     limits = (int(text) for text in texts if text.strip().isdecimal())
     return min((each for each in limits if each < psutil.virtual_memory().total), default=None)
 
@@ -56,28 +58,11 @@ def total_host_bytes() -> int:
 def count_oom_kills(root: Path = _ROOT) -> int:
     """Processes killed for lack of memory in our cgroup, else on the machine; 0 if unknown."""
     names = ("memory.events", "memory.oom_control")
-    paths = [group / name for group in _cgroups(root) for name in names]
+    paths = [group / name for group in cgroups("memory", root) for name in names]
     counters = map(_counters, [*paths, root / "proc/vmstat"])
     return next((each["oom_kill"] for each in counters if "oom_kill" in each), 0)
 
 
-def _cgroups(root: Path) -> Iterator[Path]:
-    """Yields our memory cgroup, then its ancestors. In a container only the last may exist."""
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, name = line.split(":", 2)
-        if not controllers or "memory" in controllers.split(","):
-            group = Path(name.lstrip("/"))
-            for each in (group, *group.parents):
-                yield root / "sys/fs/cgroup" / controllers / each
-
-
 def _counters(path: Path) -> dict[str, int]:
-    rows = (line.partition(" ") for line in _read(path).splitlines())
+    rows = (line.partition(" ") for line in text_of(path).splitlines())
     return {key: int(value) for key, _, value in rows if value.isdecimal()}
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""

@@ -70,7 +70,6 @@ LOAD_PERIOD_S = 0.2
 SPEEDS_PERIOD_S = 1.0
 _SMOOTHING = 0.1
 """Weight of a new measurement."""
-READ_BYTES = 1 << 16
 NO_VERSION = -1
 """The policy version before the first weights."""
 
@@ -89,13 +88,7 @@ class WorkerSocket:
         """Returns the received commands. Raises EOFError once the daemon is gone."""
         if not select.select([self._socket], [], [], None if wait else 0)[0]:
             return []
-        try:
-            data = self._socket.recv(READ_BYTES)
-        except ConnectionError as error:
-            raise EOFError from error
-        if not data:
-            raise EOFError
-        return self._reader.feed(data)
+        return self._reader.receive(self._socket)
 
     def post(self, message: Message) -> None:
         try:

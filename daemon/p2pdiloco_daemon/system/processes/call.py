@@ -21,12 +21,11 @@ from typing import IO, Generic, TypeVar
 from pydantic import TypeAdapter
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader, pack
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
 
 TEXT_CHARACTERS_MAX = 4000
-_READ_BYTES = 1 << 16
 
 Request = TypeVar("Request")
 Update = TypeVar("Update")
@@ -177,7 +176,7 @@ async def _receive_reply(
 async def _read(child: Child[_Message], timeout_s: float | None) -> bytes:
     try:
         async with asyncio.timeout(timeout_s):
-            return await child.reader.read(_READ_BYTES)
+            return await child.reader.read(READ_BYTES)
     except TimeoutError:
         raise ChildFailed(f"its process made no progress for {timeout_s:.0f} s") from None
 
@@ -194,7 +193,7 @@ def _cause_of_exit(code: int | None, stderr: str) -> str:
 
 def _messages_from(control: socket.socket) -> Iterator[_Message]:
     reader = MessageReader([_Message])
-    while data := control.recv(_READ_BYTES):
+    while data := control.recv(READ_BYTES):
         yield from reader.feed(data)
     raise SystemExit("the caller has gone")
 

@@ -1,9 +1,10 @@
 """Frames the messages on the socket between the daemon and a child process.
 
 A frame is four bytes big-endian length and a msgpack list `[name of the message, its fields in
-order]`. The messages themselves are dataclasses of `learner.messages` and `rollouts.messages`.
+order]`. The messages themselves are dataclasses of `learner.messages` and `rl.worker.messages`.
 """
 
+import socket
 from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import TYPE_CHECKING, Generic, TypeVar, get_args, get_origin, get_type_hints
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 MESSAGE_BYTES_MAX = 1 << 20
 """The largest have an episode in them: 12 bytes for each of at most 65536 tokens, and the rest. A
 run spec, in `Start`, has at most 512 KiB."""
+
+READ_BYTES = 1 << 16
 
 _LENGTH_BYTES = 4
 _UNICODE_ERRORS = "surrogatepass"
@@ -44,6 +47,16 @@ class MessageReader(Generic[M]):
         self._kinds: dict[str, Callable[..., M]] = {kind.__name__: kind for kind in kinds}
         self._hints = {kind.__name__: get_type_hints(kind) for kind in kinds}
         self._buffer = bytearray()
+
+    def receive(self, connection: socket.socket) -> list[M]:
+        """Reads once, and returns the messages that are complete. EOFError if the other is gone."""
+        try:
+            data = connection.recv(READ_BYTES)
+        except ConnectionError as error:
+            raise EOFError from error
+        if not data:
+            raise EOFError
+        return self.feed(data)
 
     def feed(self, data: bytes) -> list[M]:
         """The messages that `data` completes."""

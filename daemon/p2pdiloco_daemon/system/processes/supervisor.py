@@ -1,6 +1,6 @@
 """Supervises a child process, and restarts it with backoff.
 
-The subclasses in `learner` and `rollouts` define the messages.
+The subclasses in `learner` and `rl.worker` define the messages.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from p2pdiloco.protocol.backoff import backoff_s
-from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
@@ -32,8 +32,6 @@ CRASH_LOOP_DEATHS = 3
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
 """The time that the killed processes of a child's group have to give back their memory."""
-
-READ_BYTES = 1 << 16
 
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
