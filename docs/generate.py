@@ -12,6 +12,7 @@ import io
 import json
 import re
 import tempfile
+from argparse import Action
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import pairwise
@@ -24,7 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from p2pdiloco import RunSpec, parse_spec
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.main import COMMANDS, build_parser
 from p2pdiloco_daemon.status.figures import Metric
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.view import Status
@@ -53,25 +54,56 @@ def page_text(name: str) -> str:
     return head + MARKER + "\n" + "\n\n".join(filter(None, PAGES[name]())) + "\n"
 
 
-def commands(parser: argparse.ArgumentParser | None = None, summary: str = "") -> Iterator[str]:
-    """Yields a section for each command. argparse's own formatting would vary with the terminal."""
-    parser = parser or build_parser()
-    actions = [a for a in parser._actions if a.help != argparse.SUPPRESS and a.dest != "help"]
-    groups = [a for a in actions if isinstance(a, argparse._SubParsersAction)]
-    if name := parser.prog.removeprefix("p2pdiloco").strip():
-        yield f"## {name}"
-        yield parser.description or f"{summary[:1].upper()}{summary[1:]}."
-        yield _table(["Argument", "Meaning"], [_argument(a) for a in actions if a not in groups])
-    for group in groups:
+def commands() -> Iterator[str]:
+    """Yields a section for each command. argparse's own formatting would vary with the terminal.
+
+    An option that several commands have is described under the first, and linked from the others.
+    """
+    yield _table(["Command", "Purpose"], [[_link(name), text] for name, text in COMMANDS.items()])
+    found = list(_subcommands(build_parser()))
+    homes: dict[tuple[str, ...], str] = {}
+    # `train` and `doctor` borrow their options from other commands, so they come last.
+    for name, _, actions in sorted(found, key=lambda command: command[0] in ("train", "doctor")):
+        for action in actions:
+            homes.setdefault(_identity(action), name)
+    for name, description, actions in found:
+        rows: list[list[str]] = []
+        shared: dict[str, list[str]] = {}
+        for action in actions:
+            if (home := homes[_identity(action)]) == name or not action.option_strings:
+                rows.append(_argument(action))
+            else:
+                shared.setdefault(home, []).append(f"`{action.option_strings[0]}`")
+        rows += [[", ".join(flags), f"as for {_link(home)}"] for home, flags in shared.items()]
+        yield from (f"## {name}", description, _table(["Argument", "Meaning"], rows))
+
+
+def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str, list[Action]]]:
+    """Yields the name, description and arguments of each command below the parser."""
+    for group in parser._actions:
+        if not isinstance(group, argparse._SubParsersAction):
+            continue
         summaries = {each.dest: each.help or "" for each in group._choices_actions}
-        if not name:
-            rows = [[f"[`{command}`](#{command})", text] for command, text in summaries.items()]
-            yield _table(["Command", "Purpose"], rows)
-        for command, subparser in group.choices.items():
-            yield from commands(subparser, summaries[command])
+        for command, child in group.choices.items():
+            summary = summaries[command]
+            shown = [a for a in child._actions if a.help != argparse.SUPPRESS and a.dest != "help"]
+            yield (
+                child.prog.removeprefix("p2pdiloco "),
+                child.description or f"{summary[:1].upper()}{summary[1:]}.",
+                [a for a in shown if not isinstance(a, argparse._SubParsersAction)],
+            )
+            yield from _subcommands(child)
 
 
-def _argument(action: argparse.Action) -> list[str]:
+def _identity(action: Action) -> tuple[str, ...]:
+    return (*action.option_strings, _argument(action)[1])
+
+
+def _link(command: str) -> str:
+    return f"[`{command}`](#{command.replace(' ', '-')})"
+
+
+def _argument(action: Action) -> list[str]:
     value = str(action.metavar or "|".join(action.choices or ()) or action.dest.upper())
     forms: dict[object, str] = {0: "", "?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
     usage = " ".join([*action.option_strings, forms.get(action.nargs, "{}").format(value)])
@@ -166,15 +198,19 @@ def _sections(path: str, section: Any, document: Mapping[str, Any]) -> Iterator[
     hints = get_type_hints(type(section), include_extras=True)
     rows, plain = [], []
     children: list[str] = []
+    first_keys: dict[type, str] = {}
     for name, entry in document.items():
         value: Any = getattr(section, name, None)
         key = name
         if isinstance(entry, list) and entry:
             value, entry, key = value[0], entry[0], f"{name}[]"
-        if dataclasses.is_dataclass(value):
-            children += _sections(f"{path}.{key}".lstrip("."), value, entry)
         meaning = [a.help for a in get_args(hints.get(name)) if isinstance(a, Metric)][-1:]
         meaning += [described[name]] if name in described else []
+        if dataclasses.is_dataclass(value):
+            if (first := first_keys.setdefault(type(value), key)) == key:
+                children += _sections(f"{path}.{key}".lstrip("."), value, entry)
+            else:
+                meaning.append(f"It has the fields of `{first}`.")
         if isinstance(value, Enum) and name != "cause":
             meaning.append(f"One of {', '.join(f'`{each.value}`' for each in type(value))}.")
         if meaning:
