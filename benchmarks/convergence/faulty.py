@@ -1,6 +1,6 @@
 """What faulty members cost in held-out loss, and who is named.
 
-python -m benchmarks.convergence.faulty        30 minutes, one core; stored runs are not repeated
+python -m benchmarks.convergence.faulty        10 minutes, one core; stored runs are not repeated
 
 The nodes are those of `benchmarks.harness.virtual_swarm`, with the settings of a new run and real
 inner steps. Every run of a group lasts the same virtual time.
@@ -32,7 +32,7 @@ from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, open_text, spl
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SecuritySpec
+from p2pdiloco.spec import DEFAULTS, DataSpec, ModelSpec, RunSpec, SecuritySpec
 
 MODEL = ModelSpec(
     config={
@@ -53,15 +53,15 @@ WINDOWS = 64
 _INTRODUCTION = """# Faulty members
 
 Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage on a
-virtual clock, a Llama of 0.18 M parameters, and Muon with sparse, adaptive rounds.
+virtual clock, a Llama of 0.18 M parameters, and the defaults of a new run.
 Unless the group says otherwise, a step takes 1 s, and a run 150 s, or 100 s with 8 members.
 
 Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its
 group. "Named" lists every member that an honest one ever named, with the second from which all
 honest members named it. "Identical" compares their replicas at the end.
 
-"By invite" is `security.by_invite`. Members read the Bible, unless the group gives them Python's
-manual, its source code, or sums of random numbers."""
+Members read the Bible. In the group of four texts, three of them read Python's manual, its source
+code, and sums of random numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,71 +70,37 @@ class Case:
 
     step_times_s: tuple[float, ...]
     seconds: int
-    is_robust: bool = False
+    is_robust: bool = True
     fault: Fault | None = None
     num_faulty: int = 0
     is_own_data: bool = False
     """Whether the run has `data.source = "own"`, so that directions are not compared."""
     texts: tuple[str, ...] = ()
     """What h1, h2, ... read; see `_texts`. All others read the Bible."""
-    by_invite: bool = False
 
 
 def cases() -> Iterator[tuple[str, str, Case]]:
     """Yields group, name and case. A group's baseline comes first."""
-    unlike = Case((1, 1, 2, 4), 150)
-    honest = {
-        "honest, steps of 1, 1, 2, 4 s": unlike,
-        "the same, one with other text": replace(unlike, is_own_data=True, texts=("manual",)),
-        "honest, steps of 1, 10, 10, 10 s": Case((1, 10, 10, 10), 150),
-    }
-    for group, case in honest.items():
-        yield group, "undefended", case
-        yield group, "defended", replace(case, is_robust=True)
     three, six = Case((1,) * 3, 150), Case((1,) * 6, 100)
-    for group, num, alone in ("1 of 4", 1, three), ("2 of 8", 2, six):
-        yield group, "honest alone", alone
-        for name, fault in FAULTS.items():
-            yield group, name, replace(alone, is_robust=True, fault=fault, num_faulty=num)
-    one = replace(three, is_robust=True, num_faulty=1)
-    late = replace(one, fault=Fault(lies_from=10))
-    yield "1 of 4", "false merges from v10 on", late
-    yield "1 of 4 for 450 s", "honest alone", replace(three, seconds=450)
-    yield "1 of 4 for 450 s", "false merges from v10 on", replace(late, seconds=450)
-    flipped = replace(one, fault=FAULTS["sign flipped"], is_own_data=True)
-    yield "1 of 4", "sign flipped, in a run on own data", flipped
+    yield "1 of 4", "honest alone", three
+    one = partial(replace, three, num_faulty=1)
     for name, fault in FAULTS.items():
-        yield "1 of 4", f"{name}, undefended", replace(one, is_robust=False, fault=fault)
-    yield from _cases_by_invite(replace(three, is_robust=True), late, flipped)
-
-
-def _cases_by_invite(alone: Case, late: Case, flipped: Case) -> Iterator[tuple[str, str, Case]]:
-    group, invited = "1 of 4, by invite", partial(replace, by_invite=True)
-    yield group, "honest alone", invited(alone)
-    yield group, "false merges from v10 on", invited(late)
-    yield group, "sign flipped, in a run on own data", invited(flipped)
-    yield group, "false merges from v10 on, not by invite", late
-    own = invited(alone, step_times_s=(1,) * 4, is_own_data=True)
-    unlike = {
-        "one reads sums, 450 s": replace(own, texts=("sums",), seconds=450),
-        "two read sums": replace(own, texts=("sums", "sums")),
-        "four texts": replace(own, texts=("manual", "code", "sums")),
-        "steps of 1, 1, 2, 4 s": replace(own, texts=("manual",), step_times_s=(1, 1, 2, 4)),
-    }
-    for name, case in unlike.items():
-        yield f"own data by invite, {name}", "honest", case
-    mixed = invited(flipped, texts=("bible", "manual"))
-    yield "own data by invite, one reads the manual", "honest alone", replace(mixed, num_faulty=0)
-    yield "own data by invite, one reads the manual", "sign flipped", mixed
+        yield "1 of 4", name, one(fault=fault)
+    yield "1 of 4", "false merges from v10 on", one(fault=Fault(lies_from=10))
+    yield "1 of 4", "sign flipped, on own data", one(fault=FAULTS["sign flipped"], is_own_data=True)
+    yield "2 of 8", "honest alone", six
+    for name in ("sign flipped", "false merge"):
+        yield "1 of 4", f"{name}, not robust", one(fault=FAULTS[name], is_robust=False)
+        yield "2 of 8", name, replace(six, fault=FAULTS[name], num_faulty=2)
+    unlike = Case((1, 1, 2, 4), 150, is_own_data=True, texts=("manual", "code", "sums"))
+    yield "four texts, and steps of 1, 1, 2, 4 s", "honest", unlike
 
 
 def spec_of(case: Case, seed: int) -> RunSpec:
     data = DataSpec(source="own" if case.is_own_data else "kjv", sequence_length=LENGTH)
-    draft = with_defaults(RunSpec(name="faulty", seed=seed, model=MODEL, data=data))
-    security = SecuritySpec(
-        robust=case.is_robust, members_only=case.by_invite, by_invite=case.by_invite
-    )
-    return made_up_spec(draft.model_copy(update={"security": security}))
+    security = SecuritySpec() if case.is_robust else SecuritySpec(robust=False)
+    draft = RunSpec(name="faulty", defaults=DEFAULTS, seed=seed, model=MODEL, data=data)
+    return made_up_spec(with_defaults(draft.model_copy(update={"security": security})))
 
 
 def measure(case: Case, seed: int) -> dict[str, Any]:

@@ -70,7 +70,6 @@ JOBS = {
 are not tuned yet."""
 
 _FOUR, _UNEQUAL = (1.0,) * 4, (1.0, 3 / 50, 1 / 50, 1 / 50)
-_BY_KEY = {"security.by_invite": False}
 _TREND = {
     "outer.momentum": 0.0,
     "outer.trend_decay": 0.9,
@@ -80,7 +79,6 @@ _TREND = {
 CELLS = {
     "4-at-60": Cell("text", _FOUR, 60),
     "4-at-250": Cell("text", _FOUR, 250),
-    "4-at-250-by-key": Cell("text", _FOUR, 250, _BY_KEY),
     "4-at-5000": Cell("text", _FOUR, 5000),
     "16-at-250": Cell("text", 4 * _FOUR, 250),
     "16-at-250-trend": Cell("text", 4 * _FOUR, 250, _TREND),
@@ -89,7 +87,6 @@ CELLS = {
     "gossip": Cell("text", _FOUR, 250, {"sync.strategy": "gossip"}),
     "factored": Cell("text", _FOUR, 250, {"sync.strategy": "factored"}),
     "unequal": Cell("text", _UNEQUAL, 250),
-    "unequal-by-key": Cell("text", _UNEQUAL, 250, _BY_KEY),
     "short": Cell("short text", _FOUR, 250),
     "1m": Cell("text, 1 M", _FOUR, 250),
     "vision": Cell("vision", _FOUR, 250),

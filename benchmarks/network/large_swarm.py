@@ -2,16 +2,14 @@
 
     python -m benchmarks.network.large_swarm [NODES ...]
 
-The members are those of `volunteers.py`, and 20 % of them crash each hour. The baseline has fixed
-rounds in one stage. The defaults get a model whose sparse contribution is as large as the
-baseline's dense one. The merged share is that of the tokens which the nodes' ledgers settle within
-the window, so it hides a fragment that stalls; the column of the fewest merges shows that.
+The members are those of `volunteers.py`, and 20 % of them crash each hour. The merged share is that
+of the tokens which the nodes' ledgers settle within the window, so it hides a fragment that stalls;
+the column of the fewest merges shows that.
 """
 
 import argparse
 import gc
 from collections import Counter
-from dataclasses import replace
 from statistics import mean
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
@@ -20,11 +18,9 @@ from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco_daemon.status.view import JsonObject
 
 OUTPUT = RESULTS / "large_swarm"
-NUM_PARAMETERS = 36_000_000
 WARM_S, WINDOW_S = 150.0, 180.0
 COLUMNS = {
     "nodes": ("nodes", "{:,}"),
-    "settings": ("settings", "{}"),
     "merged": ("tokens merged", "{:.0%}"),
     "members": ("members per merge", "{:.0f}"),
     "period_s": ("period, s", "{:.0f}"),
@@ -35,14 +31,6 @@ COLUMNS = {
     "control_kb_s": ("messages per node, kB/s", "{:.1f}"),
     "forks": ("forks", "{}"),
 }
-
-
-def with_default_settings(num: int) -> Swarm:
-    swarm = volunteers(num).with_defaults(NUM_PARAMETERS)
-    return replace(swarm, quiet_steps=2, is_robust=False, by_invite=False)
-
-
-SETTINGS = {"defaults": with_default_settings, "one stage": volunteers}
 
 
 def measure(swarm: Swarm) -> JsonObject:
@@ -84,20 +72,15 @@ def measure(swarm: Swarm) -> JsonObject:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Simulates large swarms.")
     parser.add_argument("nodes", type=int, nargs="*", default=[100, 300, 1000])
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
     arguments = parser.parse_args()
     gc.disable()  # millions of objects live, and only a finished world is garbage
     for num in arguments.nodes:
-        for name in arguments.settings:
-            swarm, part = SETTINGS[name](num), f"{num:04} {name}"
-            row = {"nodes": num, "settings": name} | measure(swarm)
-            rows = dict(sorted((read_json(OUTPUT) | {part: row}).items()))
-            cells = [
-                [form.format(r[key]) for key, (_, form) in COLUMNS.items()] for r in rows.values()
-            ]
-            report = table([title for title, _ in COLUMNS.values()], cells)
-            write(OUTPUT, rows, report, {"swarm": swarm, "window_s": WINDOW_S}, part)
-            gc.collect()
+        swarm, part = volunteers(num), f"{num:04}"
+        rows = dict(sorted((read_json(OUTPUT) | {part: {"nodes": num} | measure(swarm)}).items()))
+        cells = [[form.format(r[key]) for key, (_, form) in COLUMNS.items()] for r in rows.values()]
+        report = table([title for title, _ in COLUMNS.values()], cells)
+        write(OUTPUT, rows, report, {"swarm": swarm, "window_s": WINDOW_S}, part)
+        gc.collect()
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from p2pdiloco.simulation.network import HOME_LINKS
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
 
-FRAGMENTS = 12
+NUM_PARAMETERS = 36_000_000
 START_S = 60.0
 """All nodes start within this."""
 HOUR_S = 3600.0
@@ -31,18 +31,16 @@ CHURN = 0.2
 
 
 def volunteers(num: int) -> Swarm:
-    return Swarm(
+    """Returns so many machines with the settings of a new run."""
+    machines = Swarm(
         num_machines=num,
-        num_fragments=FRAGMENTS,
-        inner_steps=90,
-        overlap_steps=8,
-        quorum=8,
         step_s=2.0,
         links=HOME_LINKS,
-        quiet_steps=8,
+        quiet_steps=2,
         persist_s=30.0,
         discovery_s=60.0,
     )
+    return machines.with_defaults(NUM_PARAMETERS)
 
 
 class Counted(World):
