@@ -1,23 +1,34 @@
-"""Prints a trial's history.
+"""Prints a trial's history, or runs the trials of N seeds and lists those that break a promise.
 
-Usage: `python -m p2pdiloco.simulation SEED [gossip | adaptive | robust]`
+Usage: `python -m p2pdiloco.simulation SEED [defaults | robust | adaptive | gossip | quorum] [N]`
 """
 
 import sys
 
-from p2pdiloco.simulation.order_trials import run_robust_trial
+from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.order_trials import run_default_trial, run_robust_trial
 from p2pdiloco.simulation.trial import run_adaptive_trial, run_gossip_trial, run_trial
 
+TRIALS = {
+    "defaults": run_default_trial,
+    "robust": run_robust_trial,
+    "adaptive": run_adaptive_trial,
+    "gossip": run_gossip_trial,
+    "quorum": run_trial,
+}
 
-def main(seed: str, strategy: str = "quorum") -> None:
-    trials = {
-        "gossip": run_gossip_trial,
-        "adaptive": run_adaptive_trial,
-        "robust": run_robust_trial,
-    }
-    run = trials.get(strategy, run_trial)
-    world = run(int(seed), trace=_print_trace)
-    sys.stdout.write(f"{world.num_events} events, history {world.history()}\n")
+
+def main(seed: str, strategy: str = "quorum", num_seeds: str = "1") -> int:
+    seeds, num_broken = range(int(seed), int(seed) + int(num_seeds)), 0
+    for each in seeds:
+        try:
+            world = TRIALS[strategy](each, _print_trace if len(seeds) == 1 else None)
+            sys.stdout.write(f"seed {each}: {world.num_events} events, history {world.history()}\n")
+        except PromiseBroken as broken:
+            num_broken += 1
+            sys.stdout.write(f"{broken}\n")
+    sys.stdout.write(f"{num_broken} of {len(seeds)} seeds broke a promise\n")
+    return int(num_broken > 0)
 
 
 def _print_trace(now: float, who: str, text: str) -> None:
@@ -25,4 +36,4 @@ def _print_trace(now: float, who: str, text: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    sys.exit(main(*sys.argv[1:]))

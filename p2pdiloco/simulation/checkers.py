@@ -375,6 +375,8 @@ class Checkers:
             learner = machine.learner
             if not learner.stepping or learner.next_boundary > self.world.now + 2 * learner.step_s:
                 raise self.broken(machine.name, "its learner does not train at its pace")
+            if self.world.node(machine.name).dealer and not learner.dealt:
+                raise self.broken(machine.name, "its learner has no data to read")
 
     def mixed_since(self, since: float) -> None:
         """Checks that every node that is not in cooldown has mixed every fragment after `since`,

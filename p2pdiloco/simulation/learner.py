@@ -120,12 +120,11 @@ class Training:
         """A step boundary: counters first, then arrivals, then the snapshots that can be taken."""
         world, learner = self.world, machine.learner
         if learner.stepping:
-            num, step_s = (
-                learner.num_ahead * learner.update_steps,
-                learner.step_s * learner.slowdown,
-            )
+            num = learner.num_ahead * learner.update_steps
+            tokens, step_s = num * learner.tokens_per_step, learner.step_s * learner.slowdown
             learner.step(num)
-            world.handle(machine, events.StepsDone(num, num * learner.tokens_per_step, step_s))
+            blocks = learner.read(tokens)
+            world.handle(machine, events.StepsDone(num, tokens, step_s, blocks=blocks))
         for p in sorted(learner.waiting):
             version = learner.waiting[p].version
             tokens = learner.receive(p)

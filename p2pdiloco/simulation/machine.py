@@ -13,16 +13,19 @@ from functools import cache
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.credentials import NEVER, Credential, Grant, credential_bytes, grant_bytes
+from p2pdiloco.protocol.deck import BEGUN_KEPT
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.spans import Span, joined, size_of, sliced
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.disk import Disk, State, digest
 
 RUN_ID = "simulation"
 OWNER_KEY = "0" * 64
 ENCODE_S = 0.05
+BLOCK_TOKENS = 128
 INBOX_MAX = 512
 """Messages that a stalled machine queues. It refuses more, as the daemon does."""
 
@@ -182,9 +185,12 @@ class LearnerModel:
     tokens_trained: int = 0
     tokens_max: int | None = None
     """The tokens of this process, and the core's limit on them."""
+    dealt: list[Span] = field(default_factory=list)
+    begun: list[Span] = field(default_factory=list)
+    """The blocks of data that it reads next, and those that it has read last."""
 
     def start(self) -> None:
-        self.tokens_trained, self.tokens_max = 0, None
+        self.tokens_trained, self.tokens_max, self.dealt, self.begun = 0, None, [], []
         self.alive, self.stepping, self.life = True, False, self.life + 1
         self.held = [None] * self.num_fragments
         self.steps = [0] * self.num_fragments
@@ -201,6 +207,13 @@ class LearnerModel:
         self.tokens = [tokens + num * self.tokens_per_step for tokens in self.tokens]
         self.steps_total += num
         self.tokens_trained += num * self.tokens_per_step
+
+    def read(self, tokens: int) -> tuple[Span, ...]:
+        """Takes the dealt blocks that hold this many tokens."""
+        num = tokens // BLOCK_TOKENS
+        spans, self.dealt = sliced(self.dealt, 0, num), sliced(self.dealt, num, size_of(self.dealt))
+        self.begun = joined([*self.begun, *spans])[-BEGUN_KEPT:]
+        return tuple(spans)
 
     def cut_short(self, now: float) -> bool:
         """Ends the batch at the next step boundary. Returns whether that shortened it."""

@@ -21,6 +21,8 @@ from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import everybody, hypercube
 
 STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
+    "defaults": lambda swarm: swarm.with_defaults(1_000_000),
+    "paced": lambda swarm: replace(STRATEGIES["adaptive"](swarm), slack_steps=3, by_invite=True),
     "fixed": lambda swarm: swarm,
     "adaptive": lambda swarm: replace(
         swarm, adaptive=Payloads(num_values=1_000_000, density=1 / 32), keep_in_flight=0.75
@@ -85,12 +87,31 @@ def new_world(
     return World(seed, STRATEGIES[strategy](swarm), trace)
 
 
+def run_default_trial(seed: int, trace: Trace | None = None) -> World:
+    """Runs all kinds of fault on a new run's settings. Some members may share an invite."""
+    rng = random.Random(seed)
+    swarm = Swarm(
+        num_machines=rng.randint(1, 7),
+        links=rng.choice((HALL_LINKS, HOME_LINKS)),
+        state_bytes=400_000,
+        end_tokens=10**7,
+        invites=("shared",) * rng.choice((0, 0, 0, 2, 7)),
+        has_observer=rng.random() < 0.75,
+    )
+    world = World(seed, swarm.with_defaults(rng.choice((1_000_000, 30_000_000))), trace)
+    return _suffer_unequally(world, rng, "defaults")
+
+
 def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs all kinds of fault on one to seven members, of whom one may be far faster or slower."""
+    """Runs all kinds of fault on the robust runs of earlier releases."""
     rng = random.Random(seed)
     strategy = ("fixed", "adaptive", "two-stage", "scaled", "scaled two-stage")[seed % 5]
-    world = new_world(seed, strategy, rng.randint(1, 7), trace)
-    world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} robust"
+    return _suffer_unequally(new_world(seed, strategy, rng.randint(1, 7), trace), rng, "robust")
+
+
+def _suffer_unequally(world: World, rng: random.Random, kind: str) -> World:
+    """Runs drawn faults and checks the recovery. One member may be far faster or slower."""
+    world.checkers.replay_command = f"python -m p2pdiloco.simulation {world.seed} {kind}"
     next(iter(world.machines.values())).learner.step_s *= rng.choice((1 / 12, 1, 12))
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
     suffer(world, rng)

@@ -19,7 +19,7 @@ from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
 CASES = ("while it trains", "twice", "after its end", "after finish")
-STRATEGIES = ("scaled", "scaled two-stage", "fixed")
+STRATEGIES = ("defaults", "scaled two-stage", "fixed")
 NUM_MEMBERS = 5
 KEEP_AT_S, UNDONE_S = 20.0, 40.0
 """The second is long enough for the members' own snapshots of the state to be gone."""

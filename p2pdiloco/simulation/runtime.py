@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from p2pdiloco import recipes
 from p2pdiloco.node import Node
@@ -13,28 +14,32 @@ from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Contributor, Record
 from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.simulation.disk import WRITES_MAX, Disk
+from p2pdiloco.simulation.disk import WRITES_MAX, Disk, genesis_digest
 from p2pdiloco.simulation.machine import (
+    BLOCK_TOKENS,
     OWNER_KEY,
     Clock,
     LearnerModel,
     Machine,
     invite_key,
 )
-from p2pdiloco.simulation.machine import (
-    RUN_ID as RUN_ID,
-)
+from p2pdiloco.simulation.machine import RUN_ID as RUN_ID
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
 from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec.genesis import GenesisSpec, TensorLayout
+from p2pdiloco.spec.rl import RlSpec
+from p2pdiloco.strategies.settings import sync_times_of
 
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
 GENESIS_DONOR = PeerId("genesis-donor")
 """The first peer. It is one of the machines only if it observes."""
-TOKENS_PER_STEP = (128, 256, 512)
+STEP_TOKENS = 512
+TOKENS_PER_STEP = (STEP_TOKENS // 4, STEP_TOKENS // 2, STEP_TOKENS)
 STALL_S = 1.0
 """Timeout of a request to a peer that does not answer."""
 DRIFT = 0.03
@@ -92,23 +97,29 @@ class Swarm:
     """Labels for the first machines. Those with the same share an invite; others have their own."""
     has_observer: bool = False
     """Whether the first peer runs a node, beside `num_machines`."""
+    deals_data: bool = False
+    """With `autoscales`: whether the members share out one shard of data."""
+    slack_steps: int = 0
+    """If this is set, each learner puts rounds off by a random number of steps up to it."""
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
-        spec = recipes.with_defaults(RunSpec(name="simulation", defaults=DEFAULTS))
-        sync, share = spec.sync, 1 / spec.sync.num_fragments
+        spec = _new_run()
+        sync = spec.sync
+        sizes = Payloads(num_values=num_parameters, density=sync.density, rules=sync.rules)
         return replace(
             self,
             num_fragments=sync.num_fragments,
             inner_steps=sync.inner_steps,
             overlap_steps=sync.overlap_steps,
             quorum=sync.quorum,
-            adaptive=Payloads(num_values=num_parameters, density=sync.density, largest_share=share),
+            adaptive=replace(sizes, largest_share=1 / sync.num_fragments),
             keep_in_flight=sync.keep_in_flight,
             takes_orders=True,
-            is_robust=True,
+            is_robust=spec.security.robust,
             by_invite=spec.security.by_invite,
             autoscales=spec.autoscales,
+            deals_data=True,
         )
 
     def bytes_at(self, density: float | None) -> int:
@@ -121,13 +132,45 @@ class Swarm:
 
     @property
     def times(self) -> SyncTimes:
-        return SyncTimes(
-            inner_steps=self.inner_steps,
-            num_fragments=self.num_fragments,
-            overlap_steps=self.overlap_steps,
-            quorum=self.quorum,
-            grace_factor=self.grace_factor,
+        return sync_times_of(self.spec)
+
+    @property
+    def spec(self) -> RunSpec:
+        """A new run's spec with these settings. It is not validated, so any numbers will do."""
+        periods = ("inner_steps", "num_fragments", "overlap_steps", "slack_steps", "term_merges")
+        others = ("quorum", "grace_factor", "keep_in_flight", "wait_for")
+        sync = {key: getattr(self, key) for key in periods + others} | {
+            "strategy": "diloco" if self.blocks else "quorum",
+            "adaptive": bool(self.adaptive or self.autoscales),
+            "rules": self.adaptive.rules if self.adaptive else "0.3",
+            "pacing": "random" if self.slack_steps else "fixed",
+            "gossip_below_quorum": self.mixes_below_quorum,
+        }
+        schedule = "linear" if self.autoscales else "constant"
+        tables: dict[str, dict[str, Any]] = {
+            "sync": sync,
+            "inner": {"autoscale": self.autoscales, "schedule": schedule},
+            "security": {"robust": self.is_robust, "by_invite": self.by_invite},
+            "end": {"tokens": self.end_tokens},
+            "limits": {"max_contributors": self.contributors_max, "max_step_tokens": STEP_TOKENS},
+        }
+        new = _new_run()
+        keys = {name: getattr(new, name).model_copy(update=tables[name]) for name in tables}
+        fragments = range(self.num_fragments)
+        keys["genesis"] = GenesisSpec(
+            num_parameters=self.num_fragments,
+            tensors=tuple(TensorLayout(name=str(p), shape=()) for p in fragments),
+            state_digests=tuple(map(genesis_digest, fragments)),
+            epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if self.deals_data else None,
         )
+        spec = new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
+        needs = {4: self.takes_orders, 6: self.autoscales, 7: self.by_invite}
+        version = max((v for v in needs if needs[v]), default=1)
+        return spec.model_copy(update={"protocol_version": 8 if spec.needs_protocol_8 else version})
+
+
+def _new_run() -> RunSpec:
+    return recipes.with_defaults(RunSpec(name="simulation", defaults=DEFAULTS))
 
 
 class Runtime(ABC):

@@ -18,7 +18,7 @@ from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import KeyedSigner, Machine, credential_for
 from p2pdiloco.simulation.order_trials import END_S, new_world, start_with_outages
-from p2pdiloco.simulation.runtime import RUN_ID, Trace
+from p2pdiloco.simulation.runtime import RUN_ID
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
@@ -153,12 +153,12 @@ class Forger:
 
 
 def run_takeover_trial(
-    seed: int, attack: str, by_invite: bool = True, trace: Trace | None = None
+    seed: int, attack: str, by_invite: bool = True, strategy: str = "defaults"
 ) -> Takeover:
     """One member of four attacks from some time on until the run ends, during kills and partitions.
     For a heavier lineage it is cut off at first."""
     rng = random.Random(seed)
-    world = new_members(seed, by_invite, trace)
+    world = new_members(seed, by_invite, strategy)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     speed = sum(m.learner.tokens_per_step / m.learner.step_s for m in members)
     world.swarm = replace(world.swarm, end_tokens=int(RUN_S * speed))
@@ -184,11 +184,9 @@ def run_takeover_trial(
     return Takeover(world, num_ruined, max(0.0, 1 - trained / (world.swarm.end_tokens or 1)))
 
 
-def run_churn_trial(
-    seed: int, by_invite: bool = True, online_s: float = ONLINE_S, trace: Trace | None = None
-) -> Churn:
+def run_churn_trial(seed: int, by_invite: bool = True, online_s: float = ONLINE_S) -> Churn:
     """Four honest members come and go, by kills or in order, and are partitioned twice."""
-    rng, world = random.Random(seed), new_members(seed, by_invite, trace)
+    rng, world = random.Random(seed), new_members(seed, by_invite)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     schedule: list[tuple[float, faults.Fault]] = []
     total_s = NUM_SESSIONS * online_s
@@ -210,10 +208,10 @@ def run_churn_trial(
     return Churn(world, merged / trained, world.model_checks.tokens_while_scoring / trained)
 
 
-def new_members(seed: int, by_invite: bool = True, trace: Trace | None = None) -> World:
+def new_members(seed: int, by_invite: bool = True, strategy: str = "defaults") -> World:
     """Half of these worlds have a first peer that follows the run."""
-    swarm = new_world(seed, "scaled", NUM_MEMBERS).swarm
-    return World(seed, replace(swarm, by_invite=by_invite), trace)
+    swarm = new_world(seed, strategy, NUM_MEMBERS).swarm
+    return World(seed, replace(swarm, by_invite=by_invite))
 
 
 def _have_ended(world: World, machines: list[Machine]) -> None:

@@ -7,6 +7,7 @@ import hashlib
 import json
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
@@ -14,21 +15,17 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.spans import Spans
 from p2pdiloco.protocol.state import Condition, NodeConfig
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION, Message
+from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers
 from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.disk import State, genesis_digest
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Machine
 from p2pdiloco.simulation.owner import Owner, order_log
-from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, TOKENS_PER_STEP, Swarm, Trace
-from p2pdiloco.spec import (
-    COMMON_START_PROTOCOL_VERSION,
-    INVITES_PROTOCOL_VERSION,
-    ORDERS_PROTOCOL_VERSION,
-    STEERING_PROTOCOL_VERSION,
-)
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Swarm, Trace
+from p2pdiloco.strategies.settings import config_from_spec
 
 ANNOUNCED_S = 60.0
 """The time for which discovery still lists a machine after it went down."""
@@ -156,39 +153,17 @@ class World(DataPlane):
         self.last_seen[machine.name] = self.now
 
     def _config(self, machine: Machine) -> NodeConfig:
-        version = ORDERS_PROTOCOL_VERSION if self.swarm.takes_orders else PROTOCOL_VERSION
-        if self.swarm.autoscales:
-            version = STEERING_PROTOCOL_VERSION
-        if self.swarm.by_invite:
-            version = INVITES_PROTOCOL_VERSION
-        return NodeConfig(
-            run_id=RUN_ID,
-            me=machine.name,
+        """Returns the daemon's config, but for the sizes and partners that the swarm chooses."""
+        return replace(
+            config_from_spec(self.swarm.spec, RUN_ID, machine.name),
             name=machine.name,
             incarnation=machine.disk.incarnation,
-            genesis_digests=tuple(map(genesis_digest, range(self.swarm.num_fragments))),
             genesis_donors=() if machine.is_observer else (GENESIS_DONOR,),
-            times=self.swarm.times,
-            term_merges=self.swarm.term_merges,
-            gossip=self.swarm.gossip,
-            blocks=self.swarm.blocks,
-            mixes_below_quorum=self.swarm.mixes_below_quorum,
-            adaptive=self.swarm.adaptive,
-            keep_in_flight=self.swarm.keep_in_flight,
-            follows_progress=self.swarm.adaptive is not None,
-            contributors_max=self.swarm.contributors_max,
-            rolls_out=self.swarm.rolls_out,
-            protocol_version=COMMON_START_PROTOCOL_VERSION if self.swarm.wait_for else version,
-            is_robust=self.swarm.is_robust,
-            by_invite=self.swarm.by_invite,
-            owner=OWNER_KEY,
-            credential=machine.credential,
-            step_tokens_max=max(TOKENS_PER_STEP),
-            wait_for=self.swarm.wait_for,
-            end_tokens=self.swarm.end_tokens,
-            decays=self.swarm.autoscales,
-            autoscales=self.swarm.autoscales,
             is_observer=machine.is_observer,
+            credential=machine.credential,
+            owner=OWNER_KEY,
+            adaptive=self.swarm.adaptive,
+            gossip=self.swarm.gossip,
         )
 
     def _discover(self, machine: Machine, life: int) -> None:
@@ -310,8 +285,8 @@ class World(DataPlane):
                 machine.learner.amendment = amendment
             case actions.SteerLearner():
                 machine.learner.steering = action
-            case actions.DealBlocks():
-                pass  # a simulated learner has no data
+            case actions.DealBlocks(spans):
+                machine.learner.dealt = Spans(machine.learner.begun).outside(spans)
             case actions.MergeGroup():
                 handlers.merge_group(machine, action)
             case actions.DropRound(round_id):

@@ -1,10 +1,52 @@
-"""Derives the core's settings for rounds from a run's spec."""
+"""Derives the core's settings from a run's spec."""
 
 from p2pdiloco.compress.codec import expected_bytes
+from p2pdiloco.display import short_id
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import deck_of
+from p2pdiloco.strategies.gossip.settings import gossip_autoscales, gossip_plan, mixes_below_quorum
+
+
+def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
+    """Returns the config of an unnamed node at its first start. Callers replace what differs."""
+    assert spec.genesis
+    return NodeConfig(
+        run_id=run_id,
+        me=me,
+        name=short_id(me),
+        incarnation=1,
+        genesis_digests=spec.genesis.state_digests,
+        genesis_donors=(),
+        times=sync_times_of(spec),
+        term_merges=spec.sync.term_merges,
+        pacing=spec.sync.pacing,
+        pacing_tokens=spec.sync.pacing_tokens,
+        contributors_max=spec.limits.max_contributors,
+        gossip=gossip_plan(spec, run_id),
+        mixes_below_quorum=mixes_below_quorum(spec),
+        blocks=spec.sync.strategy == "diloco",
+        rolls_out=spec.traits.rolls_out,
+        protocol_version=spec.protocol_version,
+        adaptive=payloads_of(spec) if spec.plans_rounds else None,
+        keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
+        follows_progress=spec.sync.adaptive,
+        is_robust=spec.security.robust,
+        by_invite=spec.security.by_invite,
+        has_held_out=not spec.traits.why_unscored,
+        shares_data=spec.shares_data,
+        step_tokens_max=spec.step_tokens_max,
+        deck=deck_of(spec, me),
+        wait_for=spec.sync.wait_for,
+        end_tokens=spec.end_tokens,
+        pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
+        decays=spec.inner.schedule == "linear",
+        autoscales=spec.autoscales or gossip_autoscales(spec),
+    )
 
 
 def sync_times_of(spec: RunSpec) -> SyncTimes:

@@ -4,23 +4,17 @@ import logging
 import random
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import NodeConfig
-from p2pdiloco.spec.files import deck_of
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco.strategies.gossip.settings import (
-    gossip_autoscales,
-    gossip_plan,
-    mixes_below_quorum,
-)
-from p2pdiloco.strategies.settings import payloads_of, sync_times_of
+from p2pdiloco.strategies.settings import config_from_spec
 from p2pdiloco_bootstrap.membership import identity as identities
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -64,54 +58,26 @@ def restore_node(
 ) -> Node:
     """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
     spec, signer = signed.spec, _Signer(identity)
-    assert spec.genesis
     storage.me = PeerId(identity.peer_id)
-    plan = gossip_plan(spec, signed.run_id)
+    config = config_from_spec(spec, signed.run_id, storage.me)
     chains = storage.resume(
-        signed.run_id, spec.genesis.state_digests, signer, unvouched=plan is not None
+        signed.run_id, config.genesis_digests, signer, unvouched=spec.sync.gossips
     )
     kept = storage.load_json(SAVED_NODE)
     if not isinstance(kept, dict):
         if kept is not None:
             logger.warning("the kept ledger is damaged (%.80r); a new one begins", kept)
         kept = {}
-    config = NodeConfig(
-        run_id=signed.run_id,
-        me=PeerId(identity.peer_id),
-        name=name or short_id(identity.peer_id),
+    donors = (PeerId(split_peer(address)[1]) for address in node_dir.bootstraps)
+    config = replace(
+        config,
+        name=name or config.name,
         incarnation=next_incarnation(kept.get("incarnation"), time.time()),
-        genesis_digests=spec.genesis.state_digests,
-        genesis_donors=tuple(
-            dict.fromkeys(PeerId(split_peer(address)[1]) for address in node_dir.bootstraps)
-        ),
-        times=sync_times_of(spec),
-        term_merges=spec.sync.term_merges,
-        pacing=spec.sync.pacing,
-        pacing_tokens=spec.sync.pacing_tokens,
-        contributors_max=spec.limits.max_contributors,
-        gossip=plan,
-        mixes_below_quorum=mixes_below_quorum(spec),
-        blocks=spec.sync.strategy == "diloco",
-        rolls_out=spec.traits.rolls_out,
-        protocol_version=spec.protocol_version,
-        adaptive=payloads_of(spec) if spec.plans_rounds else None,
-        keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
-        follows_progress=spec.sync.adaptive,
+        genesis_donors=tuple(dict.fromkeys(donors)),
         is_observer=is_observer,
         wants_credit=wants_credit,
-        by_invite=spec.security.by_invite,
-        has_held_out=not spec.traits.why_unscored,
-        shares_data=spec.shares_data,
         credential=credential,
-        is_robust=spec.security.robust,
         owner=signed.owner,
-        step_tokens_max=spec.step_tokens_max,
-        deck=deck_of(spec, identity.peer_id),
-        wait_for=spec.sync.wait_for,
-        end_tokens=spec.end_tokens,
-        pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
-        decays=spec.inner.schedule == "linear",
-        autoscales=spec.autoscales or gossip_autoscales(spec),
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))

@@ -58,6 +58,7 @@ def lead_of(node: CoreState, member: PeerId) -> Lead:
     steps, tokens = Counter[PeerId](), Counter[PeerId]()
     for record in (record for chain in chains for record in chain.records[-RECORDS_READ:]):
         is_in = any(node.member_of(part.peer) == member for part in record.contributors)
+        is_in &= record.version > 1  # the first merge shows who began first
         if is_in and member not in (record.invite, node.member_of(record.synchronizer)):
             for part in record.contributors:
                 steps[part.peer] += part.steps

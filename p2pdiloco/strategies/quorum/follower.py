@@ -124,7 +124,8 @@ class Follower(StateFetcher):
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
         """Whether to wait for the next record, so that not everybody asks the synchronizer."""
         node = self.node
-        if version != register.version + 1 or self._is_small():
+        is_genesis = version == 0 and node.config.rules != "0.3"  # it has no record to announce
+        if version != register.version + 1 or is_genesis or self._is_small():
             return False
         if register.news_of != version:
             register.news_of, register.news_at = version, node.now

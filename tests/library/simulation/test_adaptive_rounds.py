@@ -22,7 +22,10 @@ def trained(
     millions: int, steps_s: list[float], mbit: list[float], seconds=120, most=64, **settings
 ) -> World:
     swarm = Swarm(num_machines=len(steps_s), contributors_max=most, state_bytes=1000)
-    world = World(1, replace(swarm.with_defaults(millions * 10**6), **settings))
+    swarm = replace(swarm.with_defaults(millions * 10**6), deals_data=False, **settings)
+    if not swarm.autoscales:
+        swarm = replace(swarm, adaptive=replace(swarm.adaptive, rules="0.3"))
+    world = World(1, swarm)
     for machine, step_s, up in zip(world.machines.values(), steps_s, mbit, strict=True):
         machine.learner.step_s = step_s
         world.network.attach(machine.name, Link(up_mbit_s=up, latency_s=0.02))
@@ -36,7 +39,7 @@ def merged_shares(world: World) -> list[float]:
     return [each.merged / (each.processed - each.pending) for each in totals]
 
 
-@pytest.mark.parametrize("seed", seeds(40, 6))
+@pytest.mark.parametrize("seed", seeds(10, quick=0))
 def test_every_promise_holds_under_faults(seed: int) -> None:
     assert run_adaptive_trial(seed).records
 
@@ -107,12 +110,17 @@ def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypa
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
-@pytest.mark.parametrize(("settings", "least"), [({}, 0.75), (UNSCALED, 0.85)])
+@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), (UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)
     last = list(world.records.values())[-10:]
     assert sum((len(each.contributors), each.num_members) == (4, 12) for each in last) >= 9
     assert min(merged_shares(world)) > least and mean(merged_shares(world)) > 0.9
+
+
+def test_nobody_waits_for_news_of_the_initial_weights() -> None:
+    world = trained(10, [1] * 6, [5] * 6, seconds=4)
+    assert all(machine.learner.steps_total for machine in world.up)
 
 
 def test_progress_counts_the_steps_of_the_learner_that_sets_the_pace() -> None:

@@ -50,7 +50,7 @@ def count(world: World) -> int:
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("seed", seeds(20, quick=5))
+@pytest.mark.parametrize("seed", seeds(10, quick=1))
 def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
     run_gossip_trial(seed)
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -75,12 +76,30 @@ def test_false_claims_of_many_keys_win_no_turns_and_leave_the_period() -> None:
     plain, lied_to = new_world(4), new_world(7, num_sharing=4)
     for machine in list(lied_to.machines.values())[:4]:
         machine.conduct, machine.is_faulty = Conduct(rewrite=boasting), True
-    usual, state = run(plain, 30)[-1], run(lied_to, 30)[-1]
-    turns = Counter(state.invite_of(state.drawing(0, term, 0).first) for term in range(1000))
+    usual, state = run(plain, 6)[-1], run(lied_to, 6)[-1]
+    for now in range(6, 16):
+        for world in (plain, lied_to):
+            world.run(until=now)
+        assert state.plan.period_s == pytest.approx(usual.plan.period_s, rel=0.25)
+        assert state.plan.rate_factor == pytest.approx(usual.plan.rate_factor, rel=0.25)
 
+    turns = Counter(state.invite_of(state.drawing(0, term, 0).first) for term in range(1000))
     assert max(turns.values()) < 370
-    assert state.plan.period_s == pytest.approx(usual.plan.period_s, rel=0.25)
-    assert state.plan.rate_factor == pytest.approx(usual.plan.rate_factor, rel=0.25)
+
+
+def test_a_head_start_does_not_pass_for_speed() -> None:
+    world = new_world(4)
+    early, *late = world.machines.values()
+    early.conduct, early.is_faulty = Conduct(rewrite=boasting), True
+    world.start(early)
+    world.run(until=1)
+    for machine in late:
+        machine.learner.slowdown = 8.0  # for its first step
+        world.at(6.0, partial(setattr, machine.learner, "slowdown", 1.0))
+        world.start(machine)
+    for now in range(14, 24):
+        world.run(until=now)
+        assert all(world.node(m.name).state.plan.pace_s > 0.7 for m in late)
 
 
 def test_a_member_that_is_truly_fast_sets_the_pace() -> None:

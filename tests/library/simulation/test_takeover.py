@@ -43,9 +43,11 @@ def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
     assert run_churn_trial(seed).share > 0.5
 
 
-def left_alone(seed: int, end_tokens: int | None = None) -> tuple[World, Machine, list[Machine]]:
+def left_alone(
+    seed: int, end_tokens: int | None = None, strategy: str = "scaled"
+) -> tuple[World, Machine, list[Machine]]:
     """Four have trained together, and all but one have left."""
-    world = new_members(seed)
+    world = new_members(seed, strategy=strategy)
     world.swarm = replace(world.swarm, end_tokens=end_tokens)
     alone, *others = (m for m in world.machines.values() if not m.is_observer)
     world.start_all()
@@ -136,18 +138,18 @@ def test_the_first_peer_scores_a_lone_member_for_a_tenth_of_the_time(
 
 
 def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> None:
-    outcome = run_takeover_trial(7, ATTACKS[2])
+    outcome = run_takeover_trial(7, ATTACKS[2], strategy="scaled")
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
 @pytest.mark.parametrize("seed", [43, 78], ids=["it has led a whole fragment", "no speed yet"])
 def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
-    assert run_takeover_trial(seed, ATTACKS[2]).shortfall <= 0.05
+    assert run_takeover_trial(seed, ATTACKS[2], strategy="scaled").shortfall <= 0.05
 
 
 @pytest.mark.parametrize("seed", [190, pytest.param(154, marks=pytest.mark.exhaustive)])
 def test_a_fork_is_left_by_a_snapshot_of_a_merge_that_both_sides_hold(seed: int) -> None:
-    assert not run_takeover_trial(seed, ATTACKS[1]).num_ruined
+    assert not run_takeover_trial(seed, ATTACKS[1], strategy="scaled").num_ruined
 
 
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:

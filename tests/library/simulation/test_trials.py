@@ -12,7 +12,8 @@ from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.wire import Left
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, Left
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.disk import State
 from p2pdiloco.simulation.faults import (
@@ -24,11 +25,14 @@ from p2pdiloco.simulation.faults import (
     RelayDeath,
     Stall,
 )
-from p2pdiloco.simulation.machine import INBOX_MAX, Machine
+from p2pdiloco.simulation.machine import INBOX_MAX, RUN_ID, Machine
 from p2pdiloco.simulation.network import HOME_LINKS, LinkKind, Quality
+from p2pdiloco.simulation.order_trials import run_default_trial
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
+from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.strategies.settings import config_from_spec
 
 PERFECT = Quality()
 CHUNK_S = 0.05
@@ -77,12 +81,28 @@ def run_until(world: World, what: str, happens: object, within_s: float) -> None
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("seed", seeds(500, quick=50))
-def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
+def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
+    world = World(1, Swarm(num_machines=1).with_defaults(3))
+    world.start(world.machines[name(0)])
+    config, spec = world.node(name(0)).state.config, world.swarm.spec
+    draft = RunSpec(name="new", defaults=DEFAULTS, limits=spec.limits)
+    signed = config_from_spec(with_defaults(draft).with_genesis(spec.genesis), RUN_ID, name(0))
+    differing = {key for key, value in vars(signed).items() if value != getattr(config, key)}
+    assert differing == {"name", "genesis_donors", "owner", "credential"}
+    assert config.deck and config.protocol_version == PROTOCOL_VERSION_MAX
+
+
+@pytest.mark.parametrize("seed", seeds(450, quick=18))
+def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
+    run_default_trial(seed)
+
+
+@pytest.mark.parametrize("seed", seeds(15, quick=1))
+def test_they_hold_with_the_settings_of_the_first_release(seed: int) -> None:
     run_trial(seed)
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
     run_large_trial(seed)
 
@@ -93,7 +113,7 @@ def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
 def test_one_seed_gives_one_history_under_any_hash_seed(seed: int) -> None:
     def history(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        command = [sys.executable, "-m", "p2pdiloco.simulation", str(seed)]
+        command = [sys.executable, "-m", "p2pdiloco.simulation", str(seed), "defaults"]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
         return done.stdout
 
