@@ -213,7 +213,7 @@ class Node:
             p = register.index
             learner.lose_pending(self.state, p, installed, STOPPED)
             for record in register.chain.records if register.chain else ():
-                ledger.revise(p, record.version, record.tokens_of(self.state.me))
+                ledger.revise(p, record.version, record.counted_tokens_of(self.state.me))
         self.strategy.ledger_restored()
 
     def _dispatch(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)

@@ -29,7 +29,6 @@ from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from benchmarks.harness.small_run import NUM_FRAGMENTS, SPECS
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation import promises
 from p2pdiloco.spec.toml import parse_spec
@@ -130,10 +129,9 @@ async def settle_and_leave(swarm: ChaosSwarm, watch: Watch) -> JsonObject:
     sights = await watch.settles(SETTLE_S)
     merged = sum(sight.tokens.merged for sight in sights)
     in_lineage = sum(held.tokens_total for held in sights[0].fragments if held)
-    await together(node.leave() for node in swarm.nodes.values())
-    claimed = in_lineage + max(discounted_tokens(swarm, node) for node in swarm.nodes.values())
-    if broken := promises.at_most("tokens that ledgers call merged", merged, claimed):
+    if broken := promises.at_most("tokens that ledgers call merged", merged, in_lineage):
         raise Broken(broken)
+    await together(node.leave() for node in swarm.nodes.values())
     digests = {name: state_digests(swarm, node) for name, node in swarm.nodes.items()}
     if len({tuple(each) for each in digests.values()}) != 1:
         raise Broken(f"after settling the states on disk differ: {digests}")
@@ -142,19 +140,6 @@ async def settle_and_leave(swarm: ChaosSwarm, watch: Watch) -> JsonObject:
     if leftovers:
         raise Broken(f"all have left, and there still are {leftovers}")
     return {"merged_by_ledgers": merged, "merged_by_lineage": in_lineage}
-
-
-def discounted_tokens(swarm: ChaosSwarm, node: Node) -> int:
-    """Sums what the robust merges on the node's disk have taken off their contributors' claims.
-    A record does not say whose tokens those are, so the ledgers keep them as merged."""
-    from p2pdiloco_daemon.storage.store import Store  # imports torch
-
-    num_fragments, total = swarm.first.spec.sync.num_fragments, 0
-    store = Store(node.current.directory, num_fragments, read_only=True)
-    for stored in filter(None, map(store.load, range(num_fragments))):
-        records = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
-        total += sum(unpack_record(record).discounted for record in records if record)
-    return total
 
 
 def state_digests(swarm: ChaosSwarm, node: Node) -> list[str]:

@@ -44,8 +44,13 @@ class GroupRecord:
         return len(self.members) // _ENTRY.size
 
     @property
+    def claims(self) -> list[int]:
+        """The tokens of each member."""
+        return [tokens for _, tokens in _ENTRY.iter_unpack(self.members)]
+
+    @property
     def tokens(self) -> int:
-        return sum(tokens for _, tokens in _ENTRY.iter_unpack(self.members))
+        return sum(self.claims)
 
     def tokens_of(self, tag: bytes) -> int:
         entries = _ENTRY.iter_unpack(self.members) if tag in self.members else ()

@@ -240,7 +240,19 @@ class Record:
         """The number of learners that were merged."""
         return sum(group.num_members for group in self.groups) or len(self.contributors)
 
+    def counted_tokens_of(self, peer: PeerId) -> int:
+        """Returns the peer's part of `tokens`. A record does not say whose tokens it has
+        discounted, so the largest claims are cut to one level."""
+        if not self.discounted:
+            return self.tokens_of(peer)
+        claims = [num for group in self.groups for num in group.claims]
+        claims, left = sorted(claims or (part.tokens for part in self.contributors)), self.tokens
+        while claims[1:] and claims[0] * len(claims) <= left:
+            left -= claims.pop(0)
+        return min(self.tokens_of(peer), left // len(claims))
+
     def tokens_of(self, peer: PeerId) -> int:
+        """Returns the tokens that the peer has claimed."""
         if self.groups:
             tag = tag_of(peer, self.parent)
             return sum(group.tokens_of(tag) for group in self.groups)

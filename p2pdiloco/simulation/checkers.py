@@ -207,7 +207,8 @@ class Checkers:
             )
         if not (self.world.swarm.gossip or machine.name in self.blind or machine.forged):
             heads = [r.chain.head for r in machine.node.state.registers if r.chain]
-            merged = sum(r.tokens_of(machine.name) for h in heads for r in self.chain_of(h))
+            records = (record for head in heads for record in self.chain_of(head))
+            merged = sum(record.counted_tokens_of(machine.name) for record in records)
             self.hold(machine.name, promises.ledger_meets_records(sight, merged))
 
     def woke(self, machine: Machine) -> None:
@@ -441,7 +442,7 @@ class Checkers:
             if head and sum(r.tokens for r in chain) != head.tokens_total:
                 raise self.broken("swarm", f"fragment {p}: tokens_total of {head} does not add up")
             for record in chain:
-                merged.update({name: record.tokens_of(name) for name in self.world.machines})
+                merged.update({m.name: record.counted_tokens_of(m.name) for m in self.world.up})
         for machine in self.world.up:
             if machine.name not in self.blind:
                 sight = sight_of(machine, self.world.now)

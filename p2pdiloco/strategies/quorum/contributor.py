@@ -24,6 +24,7 @@ from p2pdiloco.strategies.quorum import election, turns
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 NOT_IN_TIME = "ready, but not before the round closed"
+DISCOUNTED = "merged, but beyond the bounds on what counts"
 NO_NEW_STEP = "the learner has not finished a step since the last merge"
 OLD_FENCE = "an old term or attempt"
 ATTEMPT_LEAP_MAX = 2**24
@@ -276,7 +277,7 @@ def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
 def _revise(node: QuorumState, register: QuorumRegister, record: Record) -> None:
     """Applies a record to the ledger. Tokens that are still pending are settled on receipt."""
     if register.installed is None or record.version != register.installed + 1:
-        node.ledger.revise(register.index, record.version, record.tokens_of(node.me))
+        node.ledger.revise(register.index, record.version, record.counted_tokens_of(node.me))
 
 
 def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: int) -> None:
@@ -302,11 +303,11 @@ def _settle(
     if offer and offer.round.version <= version:
         register.offer = None
     offered = offer.tokens if offer and offer.round.version == version else 0
-    refusal = record.refusal_of(node.me) if record else None
+    refusal = record and (DISCOUNTED if record.tokens_of(node.me) else record.refusal_of(node.me))
     node.ledger.settle(
         register.index,
         version,
-        merged=record.tokens_of(node.me) if record else 0,
+        merged=record.counted_tokens_of(node.me) if record else 0,
         offered=offered if record else 0,
         kind="rejected" if offered and record else "lost",
         reason=(refusal or NOT_IN_TIME) if offered and record else otherwise,

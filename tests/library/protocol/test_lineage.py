@@ -17,12 +17,14 @@ from protocol_builders import (
 )
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.group_record import GroupRecord, pack_members
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import (
     CONTRIBUTORS_MAX,
     RECORD_BYTES_MAX,
     RECORDS_KEPT,
     Chain,
+    Contributor,
     Record,
     Refused,
     Verdict,
@@ -223,3 +225,16 @@ def test_chains_agree_up_to_the_fork() -> None:
 def test_signing_again_changes_nothing() -> None:
     record = make_record()
     assert signed(record) == record
+
+
+@given(st.lists(st.integers(1, 1000), min_size=1, max_size=6), st.floats(0, 1), st.booleans())
+def test_discounted_tokens_come_off_the_largest_claims(claims, share, is_grouped) -> None:
+    claimed = {PeerId(f"peer-{n}"): tokens for n, tokens in enumerate(claims)}
+    parts = tuple(Contributor(peer, tokens, 1) for peer, tokens in claimed.items())
+    record = replace(make_record(), contributors=parts, discounted=int(share * (sum(claims) - 1)))
+    if is_grouped:
+        group = GroupRecord(pack_members(claimed, record.parent), b"")
+        record = replace(record, contributors=(Contributor(A, group.tokens, 1),), groups=(group,))
+    counted = [record.counted_tokens_of(peer) for peer in claimed]
+    assert record.tokens - len(claims) < sum(counted) <= record.tokens
+    assert counted == [min(claim, max(counted)) for claim in claims]

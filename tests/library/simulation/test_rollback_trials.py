@@ -55,7 +55,8 @@ def test_a_run_goes_back_further_than_any_member_has_records() -> None:
     def on_lineage(machine: Machine) -> int:
         chains = (register.chain for register in world.node(machine.name).state.registers)
         heads = (chain.head for chain in chains if chain)
-        return sum(r.tokens_of(machine.name) for h in heads for r in world.checkers.chain_of(h))
+        records = (record for head in heads for record in world.checkers.chain_of(head))
+        return sum(record.counted_tokens_of(machine.name) for record in records)
 
     world = started()
     world.run(until=100)

@@ -19,6 +19,7 @@ from p2pdiloco.simulation.takeover import (
 )
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
 MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 10)]
 WITH_FIRST_PEER, WITHOUT = 3, 1
@@ -84,7 +85,8 @@ def test_a_member_that_is_far_faster_alone_loses_count_but_no_work(seed: int) ->
     for machine in others:
         world.start(machine)
     world.run(until=140.0)
-    assert any(world.records[digest].discounted for digest in lone)
+    discounted = sum(world.records[digest].discounted for digest in lone)
+    assert 0 < discounted <= world.checkers.totals(alone).rejected[DISCOUNTED]
     assert all(lone <= digests(world, machine) for machine in world.up)
 
 
