@@ -31,8 +31,6 @@ NORM_HEADROOM_DENSE = 8.0
 NORM_FALL, NORM_RISE = 0.8, 2.0
 """From one merge to the next, the limit changes by a factor between these."""
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
-KEPT_LIMIT_PROTOCOL_VERSION = 8
-"""From here on, an rl step without any advantage leaves the limit as it is."""
 
 
 def subject_of(record: Record) -> str:
@@ -111,7 +109,7 @@ def norm_limit_after(
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    keeps = config and config.rolls_out and config.protocol_version >= KEPT_LIMIT_PROTOCOL_VERSION
+    keeps = config and config.rolls_out and config.has_protocol_8  # after steps without advantage
     limit = before if keeps and not parent.norm else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit

@@ -118,6 +118,10 @@ class NodeConfig:
     """Whether this node only follows and serves the merges."""
 
     @property
+    def has_protocol_8(self) -> bool:
+        return self.protocol_version >= 8
+
+    @property
     def rules(self) -> Rules:
         return self.adaptive.rules if self.adaptive else "0.3"
 

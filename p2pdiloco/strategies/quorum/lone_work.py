@@ -8,7 +8,9 @@ from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.merge_limits import subject_of
 from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.protocol.witnesses import has_witnessed
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 LISTEN_S = 10.0
@@ -46,7 +48,7 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     began_s = speeds.began_s(node, lineage[first], head.invite)
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
-    flaw = speeds.flaw_of(head, makers, duration_s)
+    flaw = speeds.flaw_of(head, makers, duration_s, _has_revoked_witness(node, head))
     return LoneWork(head.invite, new.version, duration_s, flaw)
 
 
@@ -87,10 +89,23 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
 
 
 def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
-    """Witnesses do not sign a merge's own tokens, and only its parent shows their limit."""
+    """Whether a record needs no check. Witnesses do not sign a merge's own tokens, so a witnessed
+    one needs its parent, which shows their limit."""
     is_witnessed = bool(record.witnesses) and (record.version == 1 or record is not lineage[0])
+    if is_witnessed and _has_revoked_witness(node, record):
+        ours = [part for part in record.signers if part.peer == node.me]
+        is_witnessed = _is_checked(node.registers[record.fragment], record) or any(
+            has_witnessed(node.signer, node.config, subject_of(record), part) for part in ours
+        )
     is_own = record.invite == node.invite_of(node.me)
     return is_witnessed or is_own or _is_target(node, record)
+
+
+def _has_revoked_witness(node: QuorumState, record: Record) -> bool:
+    """Whether the record's weight rests on a revoked key, which may have signed it since."""
+    shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
+    orders = node.orders if node.config.has_protocol_8 else None
+    return any(orders and orders.revocation_of(each.peer, each.invite) for each in shown)
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:

@@ -78,10 +78,17 @@ class Speeds:
         times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
         return min(times_s, default=first.made_at_ms / 1000)
 
-    def flaw_of(self, head: Record, makers: Iterable[str], duration_s: float) -> str | None:
+    def flaw_of(
+        self, head: Record, makers: Iterable[str], duration_s: float, doubts_witnesses: bool
+    ) -> str | None:
+        """Returns why the work up to `head` has too many tokens, if it has. Where its witnesses are
+        in doubt, their tokens count too, and may be as many as all known members can train."""
         if not (base := self._base_of(head, head.invite)):
             return None
         claimed, most = _claimed(head, base), self._most(base, [*makers, head.invite], duration_s)
+        if doubts_witnesses and head.tokens_witnessed > base.tokens_witnessed:
+            claimed = head.tokens_total - base.tokens_total
+            most = max(most, sum(self._most(base, [e], duration_s) for e in self.tokens_per_s))
         if claimed <= most:
             return None
         return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"

@@ -5,10 +5,12 @@ from dataclasses import replace
 import pytest
 
 from p2pdiloco.protocol.events import ModelScored
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco.protocol.wire import Message, RoundOpened, head_of
 from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.faults import FullDisk
-from p2pdiloco.simulation.machine import Conduct, Machine
+from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.takeover import (
     ATTACKS,
@@ -23,6 +25,7 @@ from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
 MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 10)]
 WITH_FIRST_PEER, WITHOUT = 3, 1
+SECOND_INVITE = "b" * 64
 
 
 @pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
@@ -239,6 +242,34 @@ def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() ->
     orphan = replace(last, version=last.version + 99, parent="0" * 64, tokens_total=10**9)
     work = lone_work.find(node, register, [orphan])
     assert orphan.witnesses and work and work.flaw
+
+
+class ForgerWithWitness(Forger):
+    """One of its keys shows a second invite."""
+
+    def _with_invite(self, parent: Record | None, record: Record) -> Record:
+        record = super()._with_invite(parent, record)
+        key = next(part.peer for part in record.contributors if part.peer != record.synchronizer)
+        shown = (*record.credentials, credential_for(key, SECOND_INVITE))
+        return replace(record, credentials=shown, voucher=None)
+
+
+@pytest.mark.parametrize(
+    ("attack", "is_revoked"), [(ATTACKS[1], True), (ATTACKS[2], True), (ATTACKS[1], False)]
+)
+def test_a_revoked_invite_witnesses_nothing(attack: str, is_revoked: bool) -> None:
+    world = new_members(WITH_FIRST_PEER)
+    world.swarm = replace(world.swarm, end_tokens=10**6)
+    faulty, *honest = world.machines.values()
+    world.start_all()
+    world.run(until=12.0)
+    if is_revoked:
+        world.owner.issue(Revocation(invites=(SECOND_INVITE,)))
+    world.run(until=15.0)
+    (forger := ForgerWithWitness(world, faulty, attack)).begin()
+    world.run(until=35.0)
+    assert forger.is_followed
+    assert {forger.forged.isdisjoint(digests(world, m)) for m in honest} == {is_revoked}
 
 
 def test_a_member_that_poses_as_an_aggregator_gets_no_witness() -> None:
