@@ -138,7 +138,7 @@ class Heartbeats:
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.batches_tag,
-            is_checking=any(r.is_on_trial for r in state.registers),
+            is_checking=bool(state.trial.fragments),
             is_resting=state.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
@@ -148,8 +148,8 @@ class Heartbeats:
         """Returns a fragment's head, the same object while unchanged, since receivers keep
         heartbeats."""
         kept, chain = self._heads[register.index], register.chain
-        if register.checked:
-            return register.checked
+        if checked := self.state.trial.heads.get(register.index):
+            return checked
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
             kept = head_of(chain)
             self._heads[register.index] = kept

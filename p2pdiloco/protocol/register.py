@@ -1,6 +1,6 @@
 """What a node knows of one fragment. Each fragment is an independent register."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -50,6 +50,16 @@ class PendingCatchUp:
     def is_news(self) -> bool:
         """Whether it is about the next merge alone."""
         return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
+
+
+@dataclass(slots=True)
+class Revert:
+    """A pending return to an earlier state: the merges from `version` on are to be undone."""
+
+    version: int
+    reason: str
+    deadline: float | None
+    """When the fragment goes on as it is. An order of the owner has none."""
 
 
 @dataclass(slots=True)
@@ -110,15 +120,7 @@ class FragmentProgress(Generic[RoundT]):
     invited_to: tuple[int, int] = (0, 0)
     """The version and opening of the last round that we were invited to."""
     invited_at: float = 0.0
-    void_from: int | None = None
-    """While the lineage is being rolled back, its first version that may not stand."""
-    void_until: float = 0.0
-    checked: Head | None = None
-    """While the chain ends in lone work that has not passed its check: the head before that."""
-    unchecked: dict[str, int] = field(default_factory=dict)
-    """The versions of that work, by digest."""
-    awaits_check: bool = False
-    """Whether lone work is on offer that the check under way has yet to fetch."""
+    revert: Revert | None = None
     first_try: tuple[int, float] = (-1, 0.0)
     """The version on which we last wanted a round with a second member, and since when."""
 
@@ -126,13 +128,9 @@ class FragmentProgress(Generic[RoundT]):
     def version(self) -> int:
         return self.chain.version if self.chain else -1
 
-    @property
-    def is_on_trial(self) -> bool:
-        return self.checked is not None or self.awaits_check
-
     def gains_from(self, weight: Weight) -> bool:
         """Whether it is worth asking for a lineage of this weight."""
-        if self.chain is None or self.void_from:
+        if self.chain is None or self.revert:
             return True
         return weight > self.chain.weight or (self.distrusted and weight == self.chain.weight)
 

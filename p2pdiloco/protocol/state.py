@@ -160,6 +160,25 @@ class RoundOutcome:
     duration_s: float | None
 
 
+@dataclass
+class Trial:
+    """The check of lone work that is under way. Only `ModelCheck` changes it."""
+
+    heads: dict[int, Head] = field(default_factory=dict)
+    """For each fragment that is following unchecked work, its head before that work."""
+    unchecked: dict[str, Record] = field(default_factory=dict)
+    """That work, by digest."""
+    awaited: set[int] = field(default_factory=set)
+    """The fragments whose lone work has yet to be fetched."""
+    is_put_off: bool = False
+    """Whether the check waits for this node's learner, which is paused, idle or starting."""
+
+    @property
+    def fragments(self) -> set[int]:
+        """The fragments on trial, which take no part in rounds."""
+        return self.heads.keys() | self.awaited
+
+
 Lease = tuple[PeerId | None, int, int]
 """The (synchronizer, term, attempt) of a fragment's next version; None if there is no candidate."""
 
@@ -205,8 +224,7 @@ class CoreState:
     active_at: float = 0.0
     step_s_before: float = 0.0
     """These three are kept by `standstill.py`."""
-    check_is_put_off: bool = False
-    """Whether lone work waits for this node's learner, which is paused, idle or starting."""
+    trial: Trial = field(default_factory=Trial)
     aside_until: float = float("-inf")
     why_work_is_refused: str = ""
     """Why this node last refused lone work, until it takes that, or a witnessed merge."""
@@ -402,7 +420,7 @@ class CoreState:
         """Whether this node holds every fragment and takes part in rounds."""
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
-        is_behind = self.going_back or self.check_is_put_off
+        is_behind = self.going_back or self.trial.is_put_off
         return self._whole and not (self.settling or self.gone or is_behind or self.stands_aside)
 
     @property

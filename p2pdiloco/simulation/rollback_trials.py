@@ -155,6 +155,6 @@ def _go_on(world: World, case: str, body: Rollback) -> None:
 
 
 def _holds_merged_model(world: World, machine: Machine) -> None:
-    registers = world.node(machine.name).state.registers
-    if any(r.version < 1 or r.pursuit or r.is_on_trial for r in registers):
+    state = world.node(machine.name).state
+    if state.trial.fragments or any(r.version < 1 or r.pursuit for r in state.registers):
         raise world.checkers.broken(machine.name, "it holds no merged model")

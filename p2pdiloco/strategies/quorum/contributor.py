@@ -112,7 +112,8 @@ def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: Pe
         return "taken to be faulty" if sender in node.faulty else "cooling down after wrong bytes"
     if register.distrusted:
         return "its own state is being replaced"
-    return "checking what a member trained alone" if register.is_on_trial else None
+    is_on_trial = register.index in node.trial.fragments
+    return "checking what a member trained alone" if is_on_trial else None
 
 
 def _reason_not_to_offer(
@@ -150,8 +151,13 @@ def decline(
     is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.stands_still
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         is_at_work = not node.ledger.pending[register.index]
-    is_on_head = register.chain and register.chain.digest == parent and not register.is_on_trial
-    if node.config.by_invite and is_at_work and is_on_head:
+    is_on_head = register.chain and register.chain.digest == parent
+    if (
+        node.config.by_invite
+        and is_at_work
+        and is_on_head
+        and register.index not in node.trial.fragments
+    ):
         subject = node.subject(register.index, parent, synchronizer)
         witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:
@@ -288,7 +294,7 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
     if register.index in node.going_back:
         return  # a note would count only the newest of the versions that the owner has undone
     lost = node.ledger.totals().lost.get(BRANCH, 0) - before
-    why = "rolled back" if register.void_from else "another lineage has more merged tokens"
+    why = register.revert.reason if register.revert else "a heavier lineage has won"
     node.note(
         f"fragment {register.index}: {why}; "
         f"{last - first + 1} of our versions and {lost} tokens are lost"

@@ -22,7 +22,7 @@ from p2pdiloco.protocol.lineage import (
     check_links,
     check_record,
 )
-from p2pdiloco.protocol.register import PendingCatchUp
+from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, lone_work
@@ -50,12 +50,14 @@ class Follower(StateFetcher):
     def __init__(self, node: QuorumState, synchronizer: Synchronizer):
         super().__init__(node)
         self.synchronizer = synchronizer
-        self.rollbacks = Rollbacks(node, self._replace_lineage)
-        self.going_back = GoingBack(node, self._replace_lineage)
+        self.rollbacks = Rollbacks(node, self._revert)
+        self.going_back = GoingBack(node, self._revert)
         self.auditor = Auditor(node, self.rollbacks.review_all)
-        self.check = ModelCheck(node, self.rollbacks.void, self.ask)
+        self.check = ModelCheck(node, self.rollbacks.begin, self.ask)
 
-    def _replace_lineage(self, register: QuorumRegister) -> None:
+    def _revert(self, register: QuorumRegister, revert: Revert) -> None:
+        """Stops using the fragment's state, and looks for one that may replace it."""
+        register.revert = revert
         self._distrust(register)
         register.asked = None
         self.ask(register, self.node.sealed_by or self.node.me)
@@ -177,7 +179,7 @@ class Follower(StateFetcher):
         node = self.node
         try:
             plan = plan_catch_up(
-                None if register.void_from else register.chain,
+                None if register.revert else register.chain,
                 event.records,
                 self._credible(register, event),
                 node.config.genesis_digests[register.index],
@@ -248,7 +250,7 @@ class Follower(StateFetcher):
             vouching=tuple(vouching),
             records=records,
             donors=self._donors(register, source, target),
-            rolls_back=register.void_from is not None,
+            rolls_back=register.revert is not None,
         )
         register.pursuit = PendingCatchUp(catch_up, lineage, source)
         self.synchronizer.give_up(register, "a newer version is being fetched")
@@ -307,12 +309,12 @@ class Follower(StateFetcher):
         register.chain = adopted_chain(before, pursuit.lineage, version, genesis)
         if register.distrusted:
             register.distrusted, register.mended_at = False, node.now
-        if before and (pursuit.lineage or register.void_from):
+        if before and (pursuit.lineage or register.revert):
             first = _first_lost(before, pursuit.lineage) if pursuit.lineage else before.base + 1
             if first <= before.version:
                 register.fence = (0, 0)  # of a lineage that is followed no more
                 contributor.branch_lost(node, register, first, before.version)
-        register.void_from = None
+        register.revert = None
         contributor.lineage_changed(node, register)
         contributor.version_reached(node, register)
 

@@ -9,7 +9,6 @@ rounds: what its learner makes of a half-restored model must not be merged.
 """
 
 from collections.abc import Callable, Sequence
-from math import inf
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
@@ -17,6 +16,7 @@ from p2pdiloco.protocol.actions import DropContribution
 from p2pdiloco.protocol.learner import hand_over
 from p2pdiloco.protocol.lineage import Record, describe
 from p2pdiloco.protocol.orders import Order, Target, targets_of
+from p2pdiloco.protocol.register import Revert
 from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -25,10 +25,10 @@ GOING_BACK = "the owner has ordered a rollback"
 
 
 class GoingBack:
-    """`replace` is called for a register that has become void."""
+    """Calls `revert` for each fragment that does not obey the order."""
 
-    def __init__(self, node: QuorumState, replace: Callable[[QuorumRegister], None]) -> None:
-        self.node, self._replace = node, replace
+    def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
+        self.node, self._revert = node, revert
         self._order = node.rollback
         self._stale: set[int] = set()
         """The fragments that have not been voided since the order arrived. One that is at its
@@ -64,14 +64,13 @@ class GoingBack:
 
     def _review(self, register: QuorumRegister) -> None:
         node, p = self.node, register.index
-        is_void = bool(register.void_from) and register.void_until == inf
-        if p in self._stale or not (is_void or _obeys(node, register)):
+        is_reverting = register.revert is not None and register.revert.reason == GOING_BACK
+        if p in self._stale or not (is_reverting or _obeys(node, register)):
             self._stale.discard(p)
             node.going_back.add(p)
             node.note(f"fragment {p} goes back to v{_target(node, p).version}: {GOING_BACK}")
-            register.void_from, register.void_until = 1, inf
-            self._replace(register)
-        elif not is_void:
+            self._revert(register, Revert(1, GOING_BACK, deadline=None))
+        elif not is_reverting:
             node.going_back.discard(p)
 
 

@@ -33,15 +33,15 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     if not records:
         return None
     head, lineage = records[-1], _with_ours(register, records)
-    if _is_trusted(node, head, lineage) or _is_checked(register, head):
+    if _is_trusted(node, head, lineage) or _is_checked(node, head):
         return None
     first = len(lineage)
-    while first and not _ends_lone_work(node, register, lineage[first - 1], lineage):
+    while first and not _ends_lone_work(node, lineage[first - 1], lineage):
         first -= 1
-    new = next(r for r in lineage[first:] if not _is_checked(register, r))
-    is_linked = first > 0 or lineage[0].version == 1 or _is_checked(register, lineage[0])
+    new = next(r for r in lineage[first:] if not _is_checked(node, r))
+    is_linked = first > 0 or lineage[0].version == 1 or _is_checked(node, lineage[0])
     ours = register.chain.records if register.chain else []
-    trusted = lineage[:first] if is_linked else [r for r in ours if _is_checked(register, r)]
+    trusted = lineage[:first] if is_linked else [r for r in ours if _is_checked(node, r)]
     speeds = node.speeds
     speeds.observe(node, trusted, lineage, head.invite)
     now_s = node.now + node.clock_offset_s
@@ -52,10 +52,10 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     return LoneWork(head.invite, new.version, duration_s, flaw)
 
 
-def to_try(register: QuorumRegister, records: Sequence[Record], work: LoneWork) -> list[Record]:
+def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list[Record]:
     """Returns the records that a trial of the work covers. They begin with the merge before it if
     that is new too, so that its maker's snapshot will do: it may be the only one."""
-    return [r for r in records if r.version >= work.start - 1 and not _is_checked(register, r)]
+    return [r for r in records if r.version >= work.start - 1 and not _is_checked(node, r)]
 
 
 def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> Sequence[Record]:
@@ -82,8 +82,7 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
         return page.snapshots
-    register = node.registers[page.fragment]
-    if _is_target(node, last) or _is_checked(register, last) or last.digest in register.unchecked:
+    if _is_target(node, last) or _is_checked(node, last) or last.digest in node.trial.unchecked:
         return page.snapshots
     return tuple(each for each in page.snapshots if each.version != last.version)
 
@@ -94,7 +93,7 @@ def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) ->
     is_witnessed = bool(record.witnesses) and (record.version == 1 or record is not lineage[0])
     if is_witnessed and _has_revoked_witness(node, record):
         ours = [part for part in record.signers if part.peer == node.me]
-        is_witnessed = _is_checked(node.registers[record.fragment], record) or any(
+        is_witnessed = _is_checked(node, record) or any(
             has_witnessed(node.signer, node.config, subject_of(record), part) for part in ours
         )
     is_own = record.invite == node.invite_of(node.me)
@@ -113,18 +112,17 @@ def _is_target(node: QuorumState, record: Record) -> bool:
     return (record.version, record.digest) in targets_of(node.rollback)
 
 
-def _is_checked(register: QuorumRegister, record: Record) -> bool:
-    chain = register.chain
+def _is_checked(node: QuorumState, record: Record) -> bool:
+    """Whether this node holds the record, other than on trial."""
+    chain = node.registers[record.fragment].chain
     is_held = chain is not None and chain.digest_at(record.version) == record.digest
-    return is_held and record.digest not in register.unchecked
+    return is_held and record.digest not in node.trial.unchecked
 
 
-def _ends_lone_work(
-    node: QuorumState, register: QuorumRegister, record: Record, lineage: Sequence[Record]
-) -> bool:
+def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
     """The maker's earlier lone work is counted again, or each check would grant it new slack."""
     is_of_another = record.invite != lineage[-1].invite
-    return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(register, record))
+    return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(node, record))
 
 
 def _with_ours(register: QuorumRegister, records: Sequence[Record]) -> list[Record]:

@@ -52,16 +52,18 @@ class Stage(enum.Enum):
 
 
 class ModelCheck:
-    """`void` has a register load an earlier state, from a version on and for a reason. `ask` has it
-    ask a donor again."""
+    """Validates unwitnessed merges by the held-out loss, and reverts them if it rises.
+
+    `revert` undoes a fragment's merges from a version on. `ask` asks a donor for its records.
+    """
 
     def __init__(
         self,
         node: QuorumState,
-        void: Callable[[QuorumRegister, int, str], None],
+        revert: Callable[[QuorumRegister, int, str], None],
         ask: Callable[[QuorumRegister, PeerId], None],
     ) -> None:
-        self.node, self._void, self._ask = node, void, ask
+        self.node, self._trial, self._revert, self._ask = node, node.trial, revert, ask
         self.stage = Stage.IDLE
         self._started_at = node.now
         self._makers: list[PeerId] = []
@@ -123,7 +125,8 @@ class ModelCheck:
         if not node.refused_work.over(PeerId(work.invite), node.now):
             return "its lone work has failed the check"
         period_s = node.times.inner_steps * node.pace_s()
-        is_brief = work.duration_s < max(BRIEF_S, 2 * period_s) and not register.checked
+        is_new = register.index not in self._trial.heads
+        is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
         if is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1:
             return "it has merged alone while others can merge with each other"
         return ""
@@ -131,7 +134,7 @@ class ModelCheck:
     def _is_only_member(self, register: QuorumRegister, work: LoneWork) -> bool:
         """The first peer of a run with one invite has nobody's work to protect."""
         node = self.node
-        if not node.config.is_observer or register.checked:
+        if not node.config.is_observer or register.index in self._trial.heads:
             return False
         head = register.chain.head if register.chain else None
         is_new = head is None or (head.invite == work.invite and not head.tokens_witnessed)
@@ -149,15 +152,16 @@ class ModelCheck:
             self._fetched.add(register.index)
             return False
         self._duration_s = max(self._duration_s, work.duration_s)
-        register.awaits_check = True
+        self._trial.awaited.add(register.index)
         if self.stage is not Stage.FOLLOWING:
             self._donors[register.index] = page.peer
             return False
-        register.checked = register.checked or head_of(register.chain)
+        self._trial.heads.setdefault(register.index, head_of(register.chain))
         held = register.chain.records if register.chain else ()
-        earlier = (r for r in held if r.digest in register.unchecked)
-        new = lone_work.to_try(register, page.records, work)
-        register.unchecked = {record.digest: record.version for record in (*earlier, *new)}
+        kept = [r for r in self._trial.unchecked.values() if r.fragment != register.index]
+        kept += [r for r in held if r.digest in self._trial.unchecked]
+        new = lone_work.to_try(self.node, page.records, work)
+        self._trial.unchecked = {record.digest: record for record in (*kept, *new)}
         return True
 
     def _joins(self, invite: PeerId) -> bool:
@@ -175,7 +179,7 @@ class ModelCheck:
     def reached(self, register: QuorumRegister) -> None:
         """Notes that a catch-up has ended."""
         self._fetched.add(register.index)
-        register.awaits_check = False
+        self._trial.awaited.discard(register.index)
 
     def kept(self, event: events.FallbackKept) -> None:
         self._is_kept = not event.failure
@@ -187,7 +191,7 @@ class ModelCheck:
         self._last_score, self._score_s = event, node.now - self._asked_at
         if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
-        has_moved = any(each in r.unchecked for each in event.digests for r in self._on_trial)
+        has_moved = any(digest in self._trial.unchecked for digest in event.digests)
         if self.stage is Stage.FOLLOWING and (event.failure or has_moved):
             self._fetches_early = False
             self._return("the model before the lone work could not be scored")
@@ -208,7 +212,7 @@ class ModelCheck:
         if self.node.why_work_is_refused and self._witnessed > self._refused_at:
             self.node.why_work_is_refused = ""
         is_due = self._score_at is not None
-        self.node.check_is_put_off = is_due and not self._can_score
+        self._trial.is_put_off = is_due and not self._can_score
 
     def _advance(self, beats: bool) -> None:
         if self._is_pointless(beats):
@@ -237,14 +241,14 @@ class ModelCheck:
         sealer = node.membership.members.get(node.sealed_by) if node.sealed_by else None
         if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
             return True
-        if beats and self.stage is Stage.PREPARING and node.check_is_put_off:
-            waiting = [register for register in node.registers if register.awaits_check]
+        if beats and self.stage is Stage.PREPARING and self._trial.is_put_off:
+            waiting = (node.registers[p] for p in self._trial.awaited)
             return self._epoch != node.epoch or not any(map(self._is_on_offer, waiting))
         return self._epoch != node.epoch
 
     @property
     def _on_trial(self) -> list[QuorumRegister]:
-        return [register for register in self.node.registers if register.checked]
+        return [self.node.registers[p] for p in sorted(self._trial.heads)]
 
     def _begin(self) -> None:
         self.stage, self._makers, self._duration_s = Stage.PREPARING, [], 0.0
@@ -258,7 +262,7 @@ class ModelCheck:
         """A merge with others would outweigh lone work that is not fetched yet."""
         for register in self.node.registers:
             if register.index not in self._fetched and self.node.better_heads(register):
-                register.awaits_check = True
+                self._trial.awaited.add(register.index)
 
     def _prepare(self) -> None:
         node = self.node
@@ -280,7 +284,9 @@ class ModelCheck:
         node = self.node
         waited_s = node.now - self._following_since
         lacking = (r for r in node.registers if r.index not in self._fetched)
-        if any(r.busy or (r.awaits_check and self._is_on_offer(r)) for r in lacking):
+        if any(
+            r.busy or (r.index in self._trial.awaited and self._is_on_offer(r)) for r in lacking
+        ):
             if waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
                 return
             self._refuse("it could not be fetched in time")
@@ -375,24 +381,23 @@ class ModelCheck:
 
     def _go_back(self) -> None:
         for register in self._on_trial:
-            if not (register.void_from or register.pursuit):
-                first = min(register.unchecked.values())
-                self._void(register, first, self._reason)
+            if not (register.revert or register.pursuit):
+                ours = (r for r in self._trial.unchecked.values() if r.fragment == register.index)
+                self._revert(register, min(record.version for record in ours), self._reason)
 
     def _release(self, register: QuorumRegister) -> None:
         """Ends a fragment's trial if its unchecked merges are gone, or witnesses built on them."""
-        is_moving = register.pursuit or register.void_from
-        if not is_moving and head_of(register.chain).digest not in register.unchecked:
-            register.checked, register.unchecked = None, {}
+        trial, p, is_moving = self._trial, register.index, register.pursuit or register.revert
+        if not is_moving and head_of(register.chain).digest not in trial.unchecked:
+            del trial.heads[p]
+            trial.unchecked = {key: r for key, r in trial.unchecked.items() if r.fragment != p}
 
     def _stop_waiting(self) -> None:
         self._donors.clear()
-        for register in self.node.registers:
-            register.awaits_check = False
+        self._trial.awaited.clear()
 
     def _end(self) -> None:
         self.stage, self._score_at = Stage.IDLE, None
         self._stop_waiting()
-        for register in self.node.registers:
-            register.checked, register.unchecked = None, {}
+        self._trial.heads, self._trial.unchecked = {}, {}
         self.node.do(DropFallback())

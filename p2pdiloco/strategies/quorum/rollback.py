@@ -15,20 +15,21 @@ from collections.abc import Callable, Sequence
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
+from p2pdiloco.protocol.register import Revert
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.going_back import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
-VOID_S = 20.0
+REVERT_S = 20.0
 """A fragment goes on as it is if nobody offers a sound lineage for this long."""
 USURPED_WINDOW = 64
 
 
 class Rollbacks:
-    """`replace` is called for a register that has become void."""
+    """Calls `revert` for each fragment whose lineage must give way."""
 
-    def __init__(self, node: QuorumState, replace: Callable[[QuorumRegister], None]) -> None:
-        self.node, self._replace = node, replace
+    def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
+        self.node, self._revert = node, revert
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
         """The fragments that were voided for that reason, and have stayed usurped."""
@@ -50,7 +51,7 @@ class Rollbacks:
             del self._unreviewed[register.index]
             version = first_false(node, register.chain.records) if register.chain else None
             if version and not node.sealed_by:
-                self.void(register, version, f"a faulty member made v{version}")
+                self.begin(register, version, f"a faulty member made v{version}")
         for register in node.registers if beats else ():
             if register.chain and not register.pursuit:
                 self._check_timeout(register)
@@ -63,24 +64,24 @@ class Rollbacks:
             return
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
-            if is_heavier and not (register.pursuit or register.void_from):
-                self.void(register, 1, "the run has ended with another model")
+            if is_heavier and not (register.pursuit or register.revert):
+                self.begin(register, 1, "the run has ended with another model")
 
-    def void(self, register: QuorumRegister, version: int, why: str) -> None:
+    def begin(self, register: QuorumRegister, version: int, why: str) -> None:
+        """Begins to undo the fragment's merges from `version` on."""
         node = self.node
         node.note(f"fragment {register.index} is being rolled back: {why}")
-        register.void_from = version
-        register.void_until = node.now + VOID_S * node.membership.slowness
-        self._replace(register)
+        self._revert(register, Revert(version, why, node.now + REVERT_S * node.membership.slowness))
 
     def _check_timeout(self, register: QuorumRegister) -> None:
-        """Ends a rollback that has timed out. The register stays diverged, so it is reloaded like a
-        damaged one."""
-        node = self.node
-        if register.void_from and any(r.pursuit and r.void_from for r in node.registers):
-            register.void_until = max(register.void_until, node.now + VOID_S)  # it waits its turn
-        if register.void_from and node.now > register.void_until:
-            register.void_from = None
+        """Ends a rollback that has timed out. The state is then reloaded like a damaged one."""
+        node, revert = self.node, register.revert
+        if revert is None or revert.deadline is None:
+            return
+        if any(r.pursuit and r.revert for r in node.registers):
+            revert.deadline = max(revert.deadline, node.now + REVERT_S)  # it waits its turn
+        if node.now > revert.deadline:
+            register.revert = None
             node.note(f"fragment {register.index} goes on as it is: nobody has an earlier state")
 
     def _check_usurped(self, register: QuorumRegister, chain: Chain) -> None:
@@ -88,7 +89,7 @@ class Rollbacks:
             self._usurped.discard(register.index)
         elif register.index not in self._usurped:
             self._usurped.add(register.index)
-            self.void(register, chain.version + 1, "faulty members made most of it alone")
+            self.begin(register, chain.version + 1, "faulty members made most of it alone")
 
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
@@ -114,7 +115,7 @@ def sound_part(
     A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
     merge of the same member would keep everybody from undoing the one that is proven false.
     """
-    chain, void_from = register.chain, register.void_from
+    chain, revert = register.chain, register.revert
     if (records := ordered_part(node, register.index, page.records)) is None:
         return None
     if node.sealed_by:
@@ -123,11 +124,11 @@ def sound_part(
         return None
     if not node.faulty or chain is None:
         return records
-    if is_usurped(node, records) and (void_from or not is_usurped(node, chain.records)):
+    if is_usurped(node, records) and (revert or not is_usurped(node, chain.records)):
         return None
     oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
-    if void_from:
-        judged = [r for r in records if r.version >= void_from]
+    if revert:
+        judged = [r for r in records if r.version >= revert.version]
     else:
         judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
     for record in _since_order(node, judged):

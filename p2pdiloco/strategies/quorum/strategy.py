@@ -215,7 +215,7 @@ class QuorumStrategy(Strategy):
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "
                 "so nothing is merged until more are here."
             )
-        if any(register.is_on_trial for register in state.registers):
+        if state.trial.fragments:
             return f"Training with {peers}; this node is checking what one of them trained alone."
         if (company := state.company()) and all(h.is_checking for _, h in company):
             return (

@@ -156,7 +156,7 @@ class Synchronizer:
         free = [
             r
             for r in self.owned
-            if not (r.round or r.pursuit or r.distrusted or r.is_on_trial)
+            if not (r.round or r.pursuit or r.distrusted or r.index in node.trial.fragments)
             and node.now >= r.reopen_at
         ]
         ready = node.membership.ready(node.now) if free else []

@@ -249,7 +249,7 @@ def test_a_heavier_lineage_is_adopted_and_what_was_lost_is_named() -> None:
     assert (plan.snapshot, plan.records) == (snapshot_of(trunk[1]), tuple(theirs[2:]))
     script.do(loaded(snapshot_of(trunk[1])), reached(theirs[2]), reached(theirs[3]))
     assert register(script).chain.records == theirs  # type: ignore[union-attr]
-    named = "another lineage has more merged tokens; 1 of our versions"
+    named = "a heavier lineage has won; 1 of our versions"
     assert any(named in note for note in script.notes)
 
 

@@ -6,7 +6,7 @@ from protocol_builders import A, B, C, D, Script, attested_record, make_chain, p
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.wire import Disputed
-from p2pdiloco.strategies.quorum.rollback import VOID_S
+from p2pdiloco.strategies.quorum.rollback import REVERT_S
 
 
 def convicted_for_v7() -> tuple[Script, list[Record]]:
@@ -36,5 +36,5 @@ def test_as_many_of_its_merges_are_undone_as_the_snapshots_allow(snapshots, kept
 def test_without_an_earlier_snapshot_the_fragment_goes_on_after_a_while() -> None:
     script, records = convicted_for_v7()
     assert offer(script, records, 8) == []
-    script.wait(VOID_S + 2)
-    assert script.node.state.registers[0].void_from is None
+    script.wait(REVERT_S + 2)
+    assert script.node.state.registers[0].revert is None
