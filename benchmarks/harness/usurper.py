@@ -74,7 +74,7 @@ class Usurper:
         node = self._strategy.state
         if node.me in round_.pulled:
             for key in self._keys:
-                self._add(round_, key, node.subject(register.index, round_.parent, node.me))
+                self._add(round_, key, node.trust.subject(register.index, round_.parent, node.me))
         return self._merge(register, round_)
 
     def _add(self, round_: Round, key: Identity, subject: str) -> None:

@@ -23,7 +23,7 @@ strategy      Routes events and messages to a node's roles in quorum merges.
 synchronizer  The synchronizer role: opens, closes and commits rounds.
 timing        A synchronizer's invitations and deadlines, in fixed and adaptive runs.
 transfer      Plans the catch-up with a donor, after a join, sleep, fork or damage.
+trust         What a node signs, checks and bounds in a round.
 turns         Who may lead a round, and when it may merge alone, in a run that counts by invite.
 validation    Checks the merge records that peers send, before any of them is followed.
-vetting       A synchronizer's or aggregator's checks of its contributors.
 """

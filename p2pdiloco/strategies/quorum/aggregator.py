@@ -63,6 +63,6 @@ def aggregated(node: QuorumState, event: events.GroupMerged) -> None:
     report = ContributionReady(
         group.id, group.opening, steps, record.tokens, event.num_bytes, node.step_s, group=record
     )
-    subject = node.subject(group.id.fragment, group.parent, group.upstream)
-    group.result = contributor.attested(node, report, subject, event.payload_digest)
+    subject = node.trust.subject(group.id.fragment, group.parent, group.upstream)
+    group.result = node.trust.signed(report, subject, event.payload_digest)
     node.send(group.upstream, group.result)

@@ -6,8 +6,6 @@ A fragment has at most one offer, for the newest round that asked:
     learner receives the next version
 """
 
-from dataclasses import replace
-
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, witnesses
@@ -15,8 +13,7 @@ from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareCo
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
-from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.merge_limits import attest
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
@@ -158,7 +155,7 @@ def decline(
         and is_on_head
         and register.index not in node.trial.fragments
     ):
-        subject = node.subject(register.index, parent, synchronizer)
+        subject = node.trust.subject(register.index, parent, synchronizer)
         witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:
         attempt = register.attempt_in(round_id.term)
@@ -203,20 +200,9 @@ def prepared(node: QuorumState, event: events.ContributionPrepared) -> Contribut
     report = ContributionReady(
         event.round, offer.opening, event.steps, event.tokens, event.num_bytes, node.step_s
     )
-    subject = node.subject(register.index, offer.parent, offer.upstream or offer.synchronizer)
-    offer.report = attested(node, report, subject, event.payload_digest)
+    subject = node.trust.subject(register.index, offer.parent, offer.upstream or offer.synchronizer)
+    offer.report = node.trust.signed(report, subject, event.payload_digest)
     return offer.report
-
-
-def attested(
-    node: QuorumState, report: ContributionReady, subject: str, payload_digest: str
-) -> ContributionReady:
-    """Signs the report if the run is robust."""
-    if not node.config.is_robust:
-        return report
-    part, run_id = Contributor(node.me, report.tokens, report.steps), node.config.run_id
-    attestation = attest(node.signer, run_id, subject, part, payload_digest, report.num_bytes)
-    return replace(report, attestation=attestation)
 
 
 def failed(node: QuorumState, event: events.ContributionFailed) -> None:

@@ -4,12 +4,12 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import product
 
 from p2pdiloco.pacing import adaptive, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.pacing.rollouts import plan_waits
-from p2pdiloco.protocol import witnesses
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Heard, Member, weight
@@ -20,6 +20,7 @@ from p2pdiloco.strategies.quorum import claims, election
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
+from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
 REST_MAX_S = 300.0
 """In an rl run, stragglers get at most this long after the median learner is done."""
@@ -79,12 +80,9 @@ class QuorumState(CoreState):
     work_s: float = 0.0
     """In an rl run: the time from our receipt of a version until its round opened, last time."""
 
-    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
-        """What the contributors attest in a round that `leader` has opened on `parent`."""
-        chain = self.registers[fragment].chain
-        if not (self.config.by_invite and chain and chain.digest == parent):
-            return parent
-        return witnesses.subject_after(chain, fragment, self.epoch, leader)
+    @cached_property
+    def trust(self) -> OpenTrust:
+        return trust_of(self, self.speeds)
 
     def company(self) -> list[tuple[str, Heartbeat]]:
         """The invites and heartbeats of the other nodes that could be merged with."""

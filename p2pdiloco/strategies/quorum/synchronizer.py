@@ -7,6 +7,7 @@ synchronizer is opened again by the next attempt, and contributors still have th
 from collections.abc import Sequence
 
 from p2pdiloco.display import short_id
+from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
     CommitRecord,
@@ -15,19 +16,15 @@ from p2pdiloco.protocol.actions import (
     MergeRound,
     PullContribution,
 )
+from p2pdiloco.protocol.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.lineage import Contributor, Record, check_group
 from p2pdiloco.protocol.membership import Member
-from p2pdiloco.protocol.merge_limits import norm_limit_after
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
-from p2pdiloco.protocol.wire import (
-    ContributionReady,
-    Heartbeat,
-    RoundDeclined,
-    RoundOpened,
-)
-from p2pdiloco.strategies.quorum import contributor, election, turns, vetting
+from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
+from p2pdiloco.protocol.witnesses import bystander
+from p2pdiloco.strategies.quorum import contributor, election, turns
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
@@ -258,9 +255,20 @@ class Synchronizer:
         if not round_ or (round_.id, round_.opening) != (report.round, report.opening):
             self.node.refuse("a report for no open round")
             return
-        vetting.check_report(self.node, round_, peer, report)
+        self._check_report(round_, peer, report)
         if round_.report(peer, report, self.node.now):
             self._begin_grace(round_)
+
+    def _check_report(self, round_: Round, peer: PeerId, report: ContributionReady) -> None:
+        """Raises PeerError unless the report could go into a valid record."""
+        node, part = self.node, Contributor(peer, report.tokens, report.steps, report.attestation)
+        if bool(report.group) != bool(round_.groups):
+            raise PeerError("a report for the other stage of the round")
+        if report.group:
+            check_group(part, report.group, node.config.run_id, round_.parent, node.signer)
+        elif round_.upstream and max(report.tokens, report.steps) >= COUNTER_LIMIT:
+            raise PeerError("more tokens or steps than one round can have")
+        node.trust.check_report(round_, part)
 
     def _begin_grace(self, round_: Round) -> None:
         quorum_s = self.node.now - round_.opened
@@ -274,9 +282,8 @@ class Synchronizer:
         register = self.node.registers[message.round.fragment]
         round_ = register.round
         if round_ and round_.id == message.round and peer in round_.invited:
-            round_.decline(
-                peer, message.reason, vetting.witness_of(self.node, round_, peer, message)
-            )
+            is_witness = self.node.trust.is_witness(round_, bystander(peer, message.witness))
+            round_.decline(peer, message.reason, message.witness if is_witness else None)
             if round_.upstream:  # one member's timeout must not cost its whole group the round
                 return
             if message.attempt <= round_.id.attempt + contributor.ATTEMPT_LEAP_MAX:
@@ -319,7 +326,7 @@ class Synchronizer:
         round_ = self.node.registers[event.round.fragment].round
         if round_ and round_.id == event.round:
             report = round_.reports.get(event.peer)
-            if report and (reason := vetting.mismatch(report, event)):
+            if report and (reason := _mismatch(report, event)):
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
@@ -339,7 +346,7 @@ class Synchronizer:
             return
         for peer in open_pulls:
             round_.pull_failed(peer, "its outer gradient did not arrive in time")
-        vetting.screen(self.node, round_)
+        self.node.trust.screen(round_)
         num = round_.num_members if round_.groups else round_.count_members(round_.pulled)
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
         if round_.invites and num >= quorum and not round_.is_enough(round_.pulled):
@@ -360,8 +367,7 @@ class Synchronizer:
         if round_.upstream:
             return MergeGroup(round_.id, round_.parts, round_.density)
         round_.amendment = next_amendment(node, chain)
-        limit = norm_limit_after(chain.head, round_.density, round_.is_final, node.config)
-        limit = limit if node.config.is_robust else 0.0
+        limit = node.trust.norm_limit(chain, round_)
         rate = amendment_of(round_.amendment).outer_learning_rate
         return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
 
@@ -431,3 +437,11 @@ class Synchronizer:
             )
         )
         self.node.note(f"{round_.id} is given up: {reason}")
+
+
+def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:
+    if (report.tokens, report.steps) != (got.tokens, got.steps):
+        return "other counters than it reported"
+    if report.attestation and report.attestation[:2] != (got.payload_digest, got.num_bytes):
+        return "another payload than it signed"
+    return None

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import order_gossip, witnesses
+from p2pdiloco.protocol import order_gossip
 from p2pdiloco.protocol.lineage import Chain, Record, describe
-from p2pdiloco.protocol.merge_limits import check_successor, flaw_of
+from p2pdiloco.protocol.merge_limits import flaw_of
 from p2pdiloco.protocol.orders import Amendment, applies_to
 from p2pdiloco.strategies.quorum.auditor import Auditor
 from p2pdiloco.strategies.quorum.going_back import check_epoch
@@ -23,21 +23,14 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
     new = [r for r in records if not chain or chain.digest_at(r.version) != r.digest]
     if node.config.is_robust:
         _check_faces(auditor, new)
-    if node.config.by_invite:
-        witnesses.check_proof(new, node.config, node.signer)
-    elif any(r.epoch or r.credentials or r.voucher or r.bystander for r in new):
-        raise PeerError("a merge record for a run that counts by invite")
+    node.trust.check_records(new)
     before = chain.record(new[0].version - 1) if chain and new else None
     for record in new:
         parent = before if before and before.digest == record.parent else None
         check_epoch(node, parent, record)
         _check_amendment(node, parent, record)
-        if node.config.is_robust and (parent or record.version == 1):
-            check_successor(parent, record, node.config)
-            if node.config.by_invite:
-                witnesses.check_successor(parent, record)
-        elif not node.config.is_robust and record.discounted:
-            raise PeerError(f"{describe(record)} discounts tokens in a run that is not robust")
+        if parent or record.version == 1:
+            node.trust.check_successor(parent, record)
         before = record
 
 

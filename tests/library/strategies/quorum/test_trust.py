@@ -9,8 +9,8 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.suspicion import Finding
-from p2pdiloco.strategies.quorum import vetting
 from p2pdiloco.strategies.quorum.round import Pulled, Round
+from p2pdiloco.strategies.quorum.synchronizer import _mismatch
 
 ROUND = RoundId(0, 1, 0, 0)
 
@@ -25,21 +25,21 @@ def pulled_round(tokens: dict[PeerId, int]) -> Round:
 
 
 def test_a_report_must_be_signed_and_the_payload_be_the_signed_one() -> None:
-    state, round_ = protocol_4(B).node.state, pulled_round({B: 100})
+    synchronizer, round_ = protocol_4(B).node.strategy.synchronizer, pulled_round({B: 100})
     report = round_.reports[B]
-    vetting.check_report(state, round_, B, report)
+    synchronizer._check_report(round_, B, report)
     with pytest.raises(PeerError, match="not signed"):
-        vetting.check_report(state, round_, B, replace(report, tokens=101))
+        synchronizer._check_report(round_, B, replace(report, tokens=101))
     assert report.attestation
     got = events.ContributionPulled(ROUND, B, 10, 100, *report.attestation[:2])
-    assert vetting.mismatch(report, got) is None
-    assert vetting.mismatch(report, replace(got, payload_digest="0" * 64))
+    assert _mismatch(report, got) is None
+    assert _mismatch(report, replace(got, payload_digest="0" * 64))
 
 
 def test_impossible_tokens_are_screened_but_not_merged() -> None:
     state, round_ = protocol_4(B, C).node.state, pulled_round({A: 100, B: 100, C: 10**6})
     everybody = round_.parts
-    vetting.screen(state, round_)
+    state.trust.screen(round_)
     assert state.out == [actions.ScreenContributions(ROUND, everybody)]
     assert list(round_.pulled) == [A, B] and round_.refused[C].startswith("left out")
 
@@ -49,5 +49,5 @@ def test_suspects_are_left_out_unless_they_are_most(suspects, merged) -> None:
     state, round_ = protocol_4(B, C, D).node.state, pulled_round(dict.fromkeys((A, B, C, D), 100))
     for peer in suspects:
         state.evidence.add(Finding(peer, "harmful", 1.0))
-    vetting.screen(state, round_)
+    state.trust.screen(round_)
     assert list(round_.pulled) == merged

@@ -1,0 +1,180 @@
+"""What a node signs, checks and bounds in a round, by the run's [security] keys.
+
+Each policy adds to the one before it, and `trust_of` chooses one for the life of a node.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import merge_limits, witnesses
+from p2pdiloco.protocol.actions import ScreenContributions
+from p2pdiloco.protocol.events import RoundMerged
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.lineage import Chain, Contributor, Record, describe
+from p2pdiloco.protocol.state import CoreState, NodeConfig
+from p2pdiloco.protocol.suspicion import DESCRIPTIONS, SUSPECT_AT, Finding
+from p2pdiloco.protocol.wire import ContributionReady
+from p2pdiloco.strategies.quorum.round import Round
+from p2pdiloco.strategies.quorum.speeds import Speeds
+
+
+class OpenTrust:
+    """Believes the members' counters, and refuses the fields of the other policies."""
+
+    def __init__(self, node: CoreState, speeds: Speeds) -> None:
+        self.node, self._speeds = node, speeds
+
+    @property
+    def config(self) -> NodeConfig:
+        return self.node.config
+
+    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
+        """Returns what the contributors sign in a round that `leader` has opened on `parent`."""
+        return parent
+
+    def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
+        """Returns our report as it is sent, for the payload with this digest."""
+        return report
+
+    def check_report(self, round_: Round, part: Contributor) -> None:
+        """Raises PeerError unless a contributor has signed as the run demands."""
+        if part.attestation:
+            raise PeerError("a signed report in a run that has none")
+
+    def is_witness(self, round_: Round, part: Contributor) -> bool:
+        """Whether a member that has declined our round has validly signed it as a witness."""
+        return False
+
+    def screen(self, round_: Round) -> None:
+        """Leaves suspects out of a round whose contributions have been pulled."""
+
+    def norm_limit(self, chain: Chain, round_: Round) -> float:
+        """Returns the norm to which the round's merge is clipped; 0 is no limit."""
+        return 0.0
+
+    def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
+        """Adds the policy's fields to the record of our own merge."""
+        return record
+
+    def check_records(self, records: Sequence[Record]) -> None:
+        """Raises PeerError unless new, contiguous records have the policy's fields."""
+        if any(r.epoch or r.credentials or r.voucher or r.bystander for r in records):
+            raise PeerError("a merge record for a run that counts by invite")
+        if not self.config.is_robust and (bad := [r for r in records if r.discounted]):
+            raise PeerError(f"{describe(bad[0])} discounts tokens in a run that is not robust")
+
+    def check_successor(self, parent: Record | None, record: Record) -> None:
+        """Raises PeerError unless the record keeps the limits that follow from its parent."""
+
+
+class RobustTrust(OpenTrust):
+    """Has counters signed, screens contributions, and bounds merges."""
+
+    def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
+        part = Contributor(self.node.me, report.tokens, report.steps)
+        signed = self.config.run_id, subject, part, digest, report.num_bytes
+        return replace(report, attestation=merge_limits.attest(self.node.signer, *signed))
+
+    def check_report(self, round_: Round, part: Contributor) -> None:
+        node, run_id = self.node, self.config.run_id
+        subject = self.subject(round_.id.fragment, round_.parent, round_.upstream or node.me)
+        is_signed = merge_limits.is_attested(node.signer, run_id, subject, part)
+        if not is_signed and part.peer != node.me:
+            raise PeerError("a report whose counters it has not signed")
+
+    def screen(self, round_: Round) -> None:
+        """Has suspects examined too, so that they can clear themselves, but no aggregators."""
+        node, parts = self.node, round_.parts
+        if round_.groups or not parts:
+            return
+        node.do(ScreenContributions(round_.id, parts))
+        for part in parts:
+            if part.peer != node.me and not merge_limits.has_possible_tokens(part, self.config):
+                node.evidence.add(Finding(part.peer, "inflated", SUSPECT_AT))
+        faults = dict(node.evidence.suspicions)
+        members = {part.peer: node.member_of(part.peer) for part in parts}
+        reasons = {peer: DESCRIPTIONS[faults[m]] for peer, m in members.items() if m in faults}
+        if 2 * node.count_members(reasons) > node.count_members(members):
+            reasons = {}  # a node that suspects most members is more likely wrong itself
+        reasons |= {peer: accusation.reason for peer, accusation in node.faulty.items()}
+        for peer in filter(reasons.__contains__, members):
+            round_.leave_out(peer, sentence(f"left out: {reasons[peer]}"))
+
+    def norm_limit(self, chain: Chain, round_: Round) -> float:
+        density, is_final = round_.density, round_.is_final
+        return merge_limits.norm_limit_after(chain.head, density, is_final, self.config)
+
+    def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
+        merge = record.contributors, self.config, bool(round_.groups)
+        steps_max = merge_limits.steps_limit(chain.head, *merge)
+        beyond = record.tokens - steps_max * self.config.step_tokens_max
+        period_max = min(steps_max, max(merge_limits.counted_steps(*merge)))
+        return replace(
+            _discounted(record, max(merged.discounted, merge_limits.discount_min(*merge), beyond)),
+            progress=min(record.progress, (chain.head.progress if chain.head else 0) + period_max),
+            density=float(round_.density or 0),
+            norm=float(merged.norm),
+            norm_limit=self.norm_limit(chain, round_),
+        )
+
+    def check_successor(self, parent: Record | None, record: Record) -> None:
+        merge_limits.check_successor(parent, record, self.config)
+
+
+class InviteTrust(RobustTrust):
+    """Also has merges witnessed by two invites, and bounds the tokens of our lone ones."""
+
+    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
+        chain = self.node.registers[fragment].chain
+        if not (chain and chain.digest == parent):
+            return parent
+        return witnesses.subject_after(chain, fragment, self.node.epoch, leader)
+
+    def is_witness(self, round_: Round, part: Contributor) -> bool:
+        subject = self.subject(round_.id.fragment, round_.parent, self.node.me)
+        is_valid = witnesses.has_witnessed(self.node.signer, self.config, subject, part)
+        return is_valid and not (round_.upstream or round_.groups)
+
+    def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
+        node, record = self.node, super().completed(record, chain, round_, merged)
+        if len(invites := {node.invite_of(part.peer) for part in record.contributors}) == 1:
+            record = self._of_one_member(record, chain, round_, *invites)
+        record = replace(
+            record,
+            epoch=node.epoch,
+            credentials=witnesses.credentials_to_show(node.me, record.signers, node.credential_of),
+            tokens_attested=witnesses.tokens_attested_after(chain.head, node.epoch),
+            made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
+        )
+        voucher = None if record.witnesses else witnesses.voucher_after(chain.head, node.epoch)
+        return replace(record, voucher=voucher)
+
+    def _of_one_member(self, record: Record, chain: Chain, round_: Round, invite: str) -> Record:
+        """Adds a bystander as the second witness, or else cuts the tokens to our known speed."""
+        for peer, attestation in sorted(round_.bystanders.items()):
+            if self.node.invite_of(peer) != invite and peer not in self.node.faulty:
+                return replace(record, bystander=witnesses.bystander(peer, attestation))
+        most = self._speeds.allowance(self.node, chain)
+        if most is None or record.tokens <= most:
+            return record
+        record = _discounted(record, record.tokens - most)
+        why = f"{record.discounted} tokens beyond its witnessed speed do not count; {record.reason}"
+        return replace(record, reason=sentence(why))
+
+    def check_records(self, records: Sequence[Record]) -> None:
+        witnesses.check_proof(records, self.config, self.node.signer)
+
+    def check_successor(self, parent: Record | None, record: Record) -> None:
+        super().check_successor(parent, record)
+        witnesses.check_successor(parent, record)
+
+
+def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
+    policy = RobustTrust if node.config.is_robust else OpenTrust
+    return (InviteTrust if node.config.by_invite else policy)(node, speeds)
+
+
+def _discounted(record: Record, tokens: int) -> Record:
+    total = record.tokens_total - tokens
+    return replace(record, discounted=record.discounted + tokens, tokens_total=total)
