@@ -142,6 +142,7 @@ class Heartbeats:
             is_resting=state.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
+            refuses_work=state.config.has_protocol_8 and bool(state.why_work_is_refused),
         )
 
     def _head(self, register: FragmentProgress) -> Head:

@@ -175,6 +175,8 @@ class Heartbeat:
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
     """While it does: whether its learner could take the first step."""
+    refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """From protocol 8 on: whether the sender has refused lone work since it last saw a witness."""
 
     @property
     def number(self) -> tuple[int, int]:

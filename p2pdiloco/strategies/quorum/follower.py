@@ -60,7 +60,7 @@ class Follower(StateFetcher):
         register.revert = revert
         self._distrust(register)
         register.asked = None
-        self.ask(register, self.node.sealed_by or self.node.me)
+        self.ask(register, self.check.rival or self.node.sealed_by or self.node.me)
 
     # ---------------------------------------------------------------- learning of newer versions
 
@@ -114,6 +114,7 @@ class Follower(StateFetcher):
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         self.auditor.heartbeat(sender, heartbeat)
         self.rollbacks.heartbeat(sender, heartbeat)
+        self.check.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
             if not (register.gains_from_head(head) and self.node.obeys(register.index, head)):
                 continue

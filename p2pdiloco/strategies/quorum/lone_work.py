@@ -10,6 +10,7 @@ from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.merge_limits import subject_of
 from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.protocol.wire import Head
 from p2pdiloco.protocol.witnesses import has_witnessed
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
@@ -73,6 +74,21 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     sound = (r for r in records if r.digest in held or _is_trusted(node, r, records))
     last = max((record.version for record in sound), default=0)
     return [record for record in records if record.version <= last]
+
+
+def is_rival(node: QuorumState, heads: Sequence[Head]) -> bool:
+    """Whether these heads fork from our own lone work in every fragment, and some are lighter."""
+    for register, theirs in zip(node.registers, heads, strict=True):
+        if not (register.chain and (ours := register.chain.head) and is_our_lone_work(node, ours)):
+            return False
+        is_held = register.chain.digest_at(theirs.version) == theirs.digest
+        if is_held or theirs.weight[:2] != ours.weight[:2]:
+            return False
+    return not all(r.gains_from_head(heads[r.index]) for r in node.registers)
+
+
+def is_our_lone_work(node: QuorumState, record: Record) -> bool:
+    return not record.witnesses and record.invite == node.invite_of(node.me)
 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:

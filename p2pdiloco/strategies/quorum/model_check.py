@@ -6,6 +6,9 @@
 
 Between the scores the learner trains, but a fragment on trial takes no part in rounds: an
 attestation would vouch for it.
+
+A *rival* is a member that refuses our lone work and has a lighter lineage of its own. Neither of us
+would ever yield, so we try its lineage in the same way, and keep it if its loss is lower.
 """
 
 import enum
@@ -14,12 +17,14 @@ from collections.abc import Callable, Sequence
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import DropFallback, KeepFallback, ScoreModel
+from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.wire import Head, head_of
+from p2pdiloco.protocol.state import STRIKE_MAX_S
+from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.lone_work import LoneWork
-from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
 
 RISE_MAX = 0.1
 """Lone work may raise the held-out loss by this share, in all trials together."""
@@ -84,6 +89,10 @@ class ModelCheck:
         """The epoch and the witnessed tokens at the last refusal."""
         self._rise = 0.0
         self._fetched: set[int] = set()
+        self.rival: PeerId | None = None
+        self._rivals_tried = Backoff(REFUSED_S, STRIKE_MAX_S)
+        self._yielded_at: tuple[int, int] | None = None
+        """The epoch and the witnessed tokens at which we gave up our lone work for a rival's."""
 
     @property
     def is_busy(self) -> bool:
@@ -97,11 +106,18 @@ class ModelCheck:
         """Returns the donor's records that may be followed now. If the rest is refused, and not
         just kept waiting, it also returns the reason."""
         node, records = self.node, page.records
+        if self.rival and register.revert:
+            is_lone = page.peer == self.rival and lone_work.find(node, register, records)
+            if not is_lone:
+                return (), "another member's lone work is being tried"
         if not node.config.by_invite or page.peer in (node.me, node.sealed_by):
             return records, ""
         if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason
+        has_yielded = self._yielded_at and self._yielded_at == self._witnessed
+        if has_yielded and records and lone_work.is_our_lone_work(node, records[-1]):
+            return (), "it holds lone work that this node has given up"
         work = lone_work.find(node, register, records)
         if work is None or not register.gains_from(records[-1].weight):
             return records, ""
@@ -122,7 +138,7 @@ class ModelCheck:
         if work.flaw:
             self._show_refusal(f"the lone work of invite {work.invite[:8]}", work.flaw)
             return f"its lone work is refused: {work.flaw}"
-        if not node.refused_work.over(PeerId(work.invite), node.now):
+        if not (self.rival or node.refused_work.over(PeerId(work.invite), node.now)):
             return "its lone work has failed the check"
         period_s = node.times.inner_steps * node.pace_s()
         is_new = register.index not in self._trial.heads
@@ -175,6 +191,19 @@ class ModelCheck:
         return True
 
     # ---------------------------------------------------------------- the trial
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Begins the trial of the sender's lineage if it is a rival."""
+        node, invite = self.node, PeerId(self.node.invite_of(sender))
+        if not (heartbeat.refuses_work and node.config.has_protocol_8 and node.config.has_held_out):
+            return
+        is_idle = not (self.is_busy or self._is_scoring or heartbeat.is_checking or node.is_ending)
+        is_due = is_idle and node.ready and self._rivals_tried.over(invite, node.now)
+        if is_due and lone_work.is_rival(node, heartbeat.heads):
+            self._rivals_tried.begin(invite, node.now)
+            self._begin()
+            self.rival, self._makers = sender, [invite]
+            self._trial.awaited = set(range(len(node.registers)))
 
     def reached(self, register: QuorumRegister) -> None:
         """Notes that a catch-up has ended."""
@@ -275,6 +304,8 @@ class ModelCheck:
         elif self._score_at is None:
             self.stage, self._following_since = Stage.FOLLOWING, node.now
             self._fetched, self._num_failures = set(), 0
+            for register in node.registers if self.rival else ():
+                self._revert(register, 1, "a member that refuses our lone work may have better")
             while self._donors:
                 fragment, donor = self._donors.popitem()
                 self._ask(node.registers[fragment], donor)
@@ -333,12 +364,18 @@ class ModelCheck:
 
     def _give_up(self, failure: str) -> None:
         self._score_at = None
+        if self.rival:
+            self._return(f"the other member's lone work could not be scored: {sentence(failure)}")
+            return
         self.node.note(f"lone work is taken without a check of its loss: {sentence(failure)}")
         if self.stage is Stage.SCORING:
             self._end()
 
     def _judge(self, after: float | None) -> None:
         before = self._before.loss if self._before else None
+        if self.rival and (before is None or after is None or not after < before):
+            self._return("the other member's lone work is no better than ours")
+            return
         if before is None or after is None or not math.isfinite(before):
             self.node.why_work_is_refused = ""
             self._end()
@@ -347,6 +384,7 @@ class ModelCheck:
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
             self._rise, self.node.why_work_is_refused = rise, ""
+            self._yielded_at = self._witnessed if self.rival else self._yielded_at
             for invite in self._makers:
                 if self.node.refused_work.over(invite, self.node.now):
                     self.node.refused_work.forgive(invite)
@@ -393,7 +431,7 @@ class ModelCheck:
             trial.unchecked = {key: r for key, r in trial.unchecked.items() if r.fragment != p}
 
     def _stop_waiting(self) -> None:
-        self._donors.clear()
+        self._donors, self.rival = {}, None
         self._trial.awaited.clear()
 
     def _end(self) -> None:
