@@ -47,19 +47,18 @@ from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 EVENTS_KEPT = 200
-"""The newest events, for replay in a test; each may hold a message of up to 64 KiB."""
+"""The number of events kept for replay in a test; each may hold a message of 64 KiB."""
 JOIN_PATIENCE_S = 5.0
 """A joiner waits this long for the heartbeats of known members before it starts from genesis."""
 FAREWELLS_MAX = 64
-"""This bounds the connections that a node opens to announce that it leaves."""
+"""The most peers that a node tells when it leaves, each over a connection of its own."""
 STOPPED = "the node was stopped before they were merged"
 _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
 _ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged, events.LoopEnded)
 
 
 class Node:
-    """The protocol core. `chains` and `saved` are what this node left on disk before a restart, if
-    anything."""
+    """The protocol core. After a restart, `chains` and `saved` are what it left on disk."""
 
     def __init__(
         self,
@@ -131,8 +130,7 @@ class Node:
 
     @property
     def deadline(self) -> float | None:
-        """The time at which to call `handle` with Woke if nothing happens before; None after
-        leaving."""
+        """The time at which `handle` must be called with Woke; None after leaving."""
         if self.state.gone:
             return None
         heartbeat, round_ = self.strategy.heartbeats.deadline, self.strategy.deadline
@@ -156,8 +154,7 @@ class Node:
 
     @property
     def tokens(self) -> Totals:
-        """The ledger's totals. A step trains all fragments, so the last one that some fragment
-        needs may come too late for the others."""
+        """The ledger's totals. Once the run is finished, unmerged tokens count as lost."""
         state = self.state
         closed = [r.index for r in state.registers if r.installed == r.version]
         return state.ledger.totals(closed if self.ending.is_finished else ())
@@ -277,8 +274,7 @@ class Node:
         strategy.poll(beats)
 
     def _receive(self, sender: PeerId, message: Message) -> None:
-        """Handles a message. One that breaks the protocol is refused and counted; this never
-        raises."""
+        """Handles a message. One that breaks the protocol is refused and counted."""
         state = self.state
         try:
             match message:
@@ -346,7 +342,8 @@ class Node:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
-        """Tells every peer; in a large swarm, those that would wait for us and a random few."""
+        """Announces that we leave: to all, or in a large swarm to who waits for us and a few
+        more."""
         state, waiting = self.state, self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:

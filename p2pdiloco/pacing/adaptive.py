@@ -18,18 +18,19 @@ from p2pdiloco.pacing.link_budget import LinkBudget, sparse_bytes
 from p2pdiloco.pacing.schedule import SyncTimes
 
 SYNCS_PER_PERIOD = 4
-"""A quarter of the steps are then made in flight, and most of those are kept. The period is one
-step less than that, which matters only where it is short and each step of drift costs most."""
+"""The period as a multiple of a merge's duration, less one step. A quarter of the steps are then
+made in flight, and most of those are kept."""
 SYNCS_PER_PERIOD_MIN = 2
 SYNCS_PER_FULL_PERIOD = 1.25
-"""Where payloads fill the period, a merge still arrives before the next round is due."""
+"""The same where payloads fill the period. A merge still arrives before the next is due."""
 LEAD_STEPS = 1
 """A round opens during the last step of its period, because snapshots are taken between steps."""
 PERIOD_LONG_S = 40.0
 """Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
 frequent sparse merges train better than rare dense ones."""
 COPIES = 4
-"""In a period a member uploads its contribution and passes on a merge of three times that size."""
+"""The contributions' worth that a member uploads per period: its own, and a merge of thrice
+that."""
 LINK_SHARE = 0.3
 """The share of the median uplink that rounds may take. The load is uneven: a member that
 synchronizes several fragments sends more than twice the average."""
@@ -45,16 +46,16 @@ slow merge lengthens the period, whose denser payloads make the next merge slowe
 so with a spreader, which passes a merge on at once."""
 EMBEDDING_FACTOR_MAX = 8.0
 GRACE_MARGIN_S = 3.0
-"""This covers a repeated invitation. Only a silent member makes a round wait for so long."""
+"""The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
 SLOW_MIN_S = 0.25
-"""Waiting for a shorter step costs less than a snapshot at each boundary."""
+"""The shortest step that counts as slow. Waiting for it costs less than a snapshot per step."""
 UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
 """A dense merge allows for 5 Mbit/s if no uplink is known, and for one that is at most this many
 times slower than the median."""
 STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
-"""Step times and uplinks come from peers, and are divided by."""
+"""Lower bounds on the step times and uplinks that peers claim, which are divided by."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,12 +69,13 @@ class Payloads:
     largest_share: float = 1.0
     """The share of the values that the largest fragment has."""
     dense_bytes: int = 0
-    """Their size in a dense codec."""
+    """The size of all values in the run's codec, if that is dense."""
     rules: schedule.Rules = "0.3"
 
     def density_of(self, fragment: int, density: float) -> float:
-        """A small embedding is sent denser, up to a quarter of the model's values sent. Nearly all
-        of it changes at the start, and the merged model cannot predict until that has arrived."""
+        """Returns a fragment's density. A small embedding is sent denser, up to a quarter of all
+        values sent: nearly all of it changes at the start, and the model cannot predict until it
+        arrives."""
         if fragment > 0 or not self.num_embedding_values:
             return density
         factor = min(EMBEDDING_FACTOR_MAX, self.num_values / (4 * self.num_embedding_values))
@@ -85,7 +87,8 @@ class Payloads:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """Uplinks are in bytes per second. What has not been measured is 0, or left out."""
+    """What the plan rests on. Uplinks are in bytes per second, and what is unknown is 0 or left
+    out."""
 
     steps_s: Sequence[float]
     """The step times of the active learners, including ours."""
@@ -94,7 +97,7 @@ class Measurements:
     sync_s: float
     """The usual time from the opening of a round until we hold its merge."""
     scale: "Scale | None" = None
-    """Only in a run that scales its settings."""
+    """The swarm's size and the run's length, in a run that scales its settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +113,8 @@ class Scale:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundPlan:
-    """`times` counts steps of `pace_s` seconds, and `median_times` those of the median learner."""
+    """The period and density of adaptive rounds. `times` counts steps of `pace_s` seconds, and
+    `median_times` those of the median learner."""
 
     times: SyncTimes
     median_times: SyncTimes
@@ -135,12 +139,12 @@ class RoundPlan:
 
     @property
     def slow_step_s(self) -> float:
-        """A learner with longer steps offers its last snapshot."""
+        """The step time beyond which a learner offers its last snapshot."""
         return max(SLOW_MIN_S, SLOW_RATIO * self.lead_steps * self.pace_s)
 
     @property
     def grace_s(self) -> float:
-        """Long enough for every other learner to reach a step boundary."""
+        """The grace window, in which every other learner can reach a step boundary."""
         return self.slow_step_s + GRACE_MARGIN_S
 
     def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
@@ -155,7 +159,7 @@ class RoundPlan:
 
 
 def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
-    """`least` has the spec's H and tau. It needs the step time of at least one learner."""
+    """Plans the rounds. `least` has the spec's H and tau. It needs one learner's step time."""
     pace_s = pace_of(measured.steps_s)
     least_s = least.inner_steps * pace_s
     period_s, period_reason = least_s, "the fewest steps that the run allows"
@@ -222,7 +226,7 @@ def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: 
 
 
 def slowest_awaited(measured: Measurements) -> float:
-    """One member's claim of a slow uplink must not put off the end of the run for a day."""
+    """Returns the slowest uplink that rounds allow for. The median bounds a false claim."""
     if not measured.uplinks:
         return UPLINK_ASSUMED
     return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
@@ -255,7 +259,8 @@ def _full_bounds(budget: LinkBudget, measured: Measurements) -> list[tuple[float
 
 
 def _full_density(budget: LinkBudget, measured: Measurements, period_s: float) -> tuple[float, str]:
-    """A fast member sends no more than the median one, since everybody downloads what it adds."""
+    """Returns the density that fills our uplink, or the median one, since all download what we
+    add."""
     uplink = min(measured.own_uplink, _median_uplink(measured))
     whose = "this uplink" if uplink == measured.own_uplink else "the median uplink"
     return budget.density(period_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"
@@ -283,7 +288,7 @@ def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[t
 
 
 def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
-    """A member cannot thin a dense payload, so the slowest uplink counts."""
+    """Returns the period that a dense payload needs on the slowest uplink, and its reason."""
     uplink, size = slowest_awaited(measured), payloads.dense_bytes
     period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
     return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"

@@ -17,15 +17,14 @@ from operator import mul
 MISSES_WANTED = 0.05
 """The bound should hold for 95 % of the answers."""
 ADAPTATION_RATE = 0.01
-"""Some hundred answers move the level by its own size: spells of a few seconds do not."""
+"""The step of the level, which some hundred answers move by its own size, and a burst does not."""
 ANSWERS_KEPT = 256
 """This many samples are kept per load level, with and without a sync; 13 lie above the bound."""
 ANSWERS_MIN = 20
-"""Below so many a level borrows from its neighbours."""
+"""The fewest samples of a level, below which it borrows from its neighbours."""
 LEVELS = 16
 LEVELS_PER_DOUBLING = 2
-"""Levels are logarithmic in load + 1. They end at 0.4, 1, 1.8, 3, ..., and the last starts at 180.
-"""
+"""The levels per doubling of load + 1. They end at 0.4, 1, 1.8, 3, ...; the last starts at 180."""
 EXTRA_GUESSED = 0.1
 GUESS_ANSWERS = 100
 """The prior is that a sync makes a tenth of the answers late, with the weight of this many samples
@@ -106,7 +105,7 @@ class _Cell:
         insort(self.ordered, latency_s)
 
     def late(self, target_s: float) -> float:
-        """Share of answers beyond the target; there must be some."""
+        """Returns the share of answers beyond the target; there must be some."""
         return 1.0 - bisect_right(self.ordered, target_s) / len(self.ordered)
 
     def side_of_median(self, latency_s: float) -> float:
@@ -116,7 +115,7 @@ class _Cell:
 
 
 class LatencyModel:
-    """Learns from answers; forgets what it knew when the machine has changed (`relearned`)."""
+    """Predicts latencies from recent answers, and starts afresh when the machine has changed."""
 
     def __init__(self) -> None:
         self.relearned = 0
@@ -146,7 +145,7 @@ class LatencyModel:
         cell.add(answer.latency_s)
 
     def bound_s(self, load: float, syncing: bool) -> float | None:
-        """The latency that the next answer exceeds with probability 5 %; None before the first."""
+        """Returns the latency that the next answer exceeds with probability 5 %; None at first."""
         latencies = self._near(load, syncing)
         if not latencies:
             return None
@@ -157,7 +156,7 @@ class LatencyModel:
         return latencies[min(max(rank, 1), len(latencies)) - 1]
 
     def late(self, load: float, syncing: bool, target_s: float) -> float | None:
-        """The share of answers beyond the target; None before the first."""
+        """Returns the share of answers beyond the target; None before the first."""
         latencies = self._near(load, syncing)
         if not latencies:
             return None
@@ -223,7 +222,7 @@ class LatencyModel:
 
 
 def _drawn(total: float, num: int, towards: float) -> float:
-    """The mean of `num` values, as if there had been `GUESS_ANSWERS` more at `towards`."""
+    """Returns the mean of `num` values, as if there had been `GUESS_ANSWERS` more at `towards`."""
     return (total + GUESS_ANSWERS * towards) / (num + GUESS_ANSWERS)
 
 

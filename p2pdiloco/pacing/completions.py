@@ -21,7 +21,7 @@ LOAD_OVER_S = 3.0
 IDLE_S = 600.0
 """After this long without work, the node no longer counts as serving."""
 REQUESTS_MAX = 1024
-"""Far more than a worker holds. Cancelled requests never finish; new ones push them out."""
+"""The most requests followed. Cancelled ones never finish, and new ones push them out."""
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class CompletionLog:
         return Served(target_s, self._load(now), rate, answers, per_token=True)
 
     def _load(self, now: float) -> float:
-        """Requests per second, lately."""
+        """Returns the recent requests per second."""
         while self._arrivals and self._arrivals[0] <= now - LOAD_OVER_S:
             self._arrivals.popleft()
         return len(self._arrivals) / LOAD_OVER_S

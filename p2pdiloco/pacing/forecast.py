@@ -23,7 +23,7 @@ MEMORIES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 WAITS_S = (0, 1, 2, 3, 4, 6, 8, 11, 15, 20, 28, 40, 60, 90)
 """The waits that are valued. Any other counts like the next shorter one."""
 REFIT_S = 30
-"""A fit takes some tens of milliseconds."""
+"""The interval between fits, each of which takes some tens of milliseconds."""
 RIDGE = 1.0
 """Shrinks the coefficients of standardized features, with the weight of this many seconds."""
 _JITTER = 1e-8
@@ -86,7 +86,7 @@ class SyncProfile:
             self._seconds.append((self.length.elapsed_s - 1, num_answers, num_late))
 
     def weights(self) -> list[float]:
-        """The relative share of late answers in each second of a usual sync. Their mean is 1."""
+        """Returns the relative share of late answers in each second of a sync. Their mean is 1."""
         answers, late = Counter[int](), Counter[int]()
         for second, num_answers, num_late in self._seconds:
             answers[second] += num_answers
@@ -108,8 +108,8 @@ class _Second(NamedTuple):
 
 
 class LoadForecast:
-    """Takes the load once a second. It keeps loads and not costs, since what a sync costs at a
-    given load is still being learnt."""
+    """Forecasts a sync's cost from the load of each second. It keeps loads and not costs, since
+    what a sync costs at a given load is still being learnt."""
 
     def __init__(self) -> None:
         self._seconds: deque[_Second] = deque(maxlen=SECONDS_KEPT)
@@ -128,7 +128,8 @@ class LoadForecast:
         num_answers: int = 0,
         num_late: int = 0,
     ) -> None:
-        """`rate` counts the requests that came in this second, `num_answers` those that ended."""
+        """Records a second. `rate` counts the requests that came, `num_answers` those that
+        ended."""
         before = self._averages or [rate] * len(MEMORIES_S)
         self._averages = [
             rate + exp(-1 / memory_s) * (average - rate)
@@ -143,7 +144,7 @@ class LoadForecast:
         return self._unfitted_s >= REFIT_S and len(self._seconds) >= 2 * self._sync.length.seconds
 
     def fit(self, extra_late: Sequence[float]) -> None:
-        """Fits the forecast. `extra_late` is the share of answers that a sync makes late, by load
+        """Fits the forecast, given the share of answers that a sync makes late at each load
         level."""
         costs = self._costs(extra_late)
         rows = [second.features for second in self._seconds][: len(costs)]
@@ -171,7 +172,7 @@ class LoadForecast:
         return Prospect(now, later)
 
     def _costs(self, extra_late: Sequence[float]) -> list[float]:
-        """In hindsight, the late answers of a sync that began at each second but the last few."""
+        """Returns, in hindsight, the late answers of a sync that began at each second."""
         weights = self._sync.weights()
         arrived = [extra_late[s.level] * s.rate for s in self._seconds]
         return [
@@ -200,7 +201,7 @@ class _Regression:
 
 
 def _inverse(matrix: Sequence[Sequence[float]]) -> list[list[float]]:
-    """Gauss-Jordan elimination, which needs no pivoting for a positive definite matrix."""
+    """Inverts a positive definite matrix by Gauss-Jordan elimination, which needs no pivoting."""
     size = len(matrix)
     rows = [[*row, *(float(i == j) for j in range(size))] for i, row in enumerate(matrix)]
     for i in range(size):

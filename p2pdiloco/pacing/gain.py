@@ -23,7 +23,7 @@ TURNOVERS_HALF = 12.0
 END_PERIODS = 2.0
 """The end of a run takes this many periods."""
 GAIN_MIN = 0.1
-"""A smaller forecast is within its error."""
+"""The smallest gain that counts; a smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
 """A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
 STEADY_S = 30.0
@@ -137,7 +137,7 @@ def remedies(
 
 
 def rounded_down(speed_up: float) -> str:
-    """No figure under the limit may be shown as the limit."""
+    """Formats a speed-up, rounded down so that none under the limit is shown as the limit."""
     return f"{math.floor(10 * speed_up) / 10:.1f}"
 
 

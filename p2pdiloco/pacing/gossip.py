@@ -23,7 +23,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 LINK_SHARE = 0.7
 """The share of an uplink that rounds take. The rest of the period is for their handshakes."""
 UPLINK_ASSUMED = 5e6 / 8
-"""In bytes per second, until some member has measured its own."""
+"""The uplink in bytes per second, until some member has measured its own."""
 DENSITIES = tuple(num / 128 for num in range(8, 65))
 """The densities of sparse differences. With less, a partner's copy falls too far behind."""
 DENSITY_USUAL = 1 / 8
@@ -32,9 +32,9 @@ thin rounds train better than rare dense ones."""
 CONTROL_BYTES = 4000
 """The bytes of a fragment's round beside vectors: its handshake, and a heartbeat to all."""
 HANDSHAKE_S = 0.2
-"""An exchange crosses the network four times."""
+"""The time of an exchange's handshake, which crosses the network four times."""
 PERIOD_MIN_S = 0.5
-"""A round also writes its state to disk."""
+"""The shortest period, since a round also writes its state to disk."""
 SLOW_STEPS = 2
 """A learner needs this many of its own steps for a round; with fewer it finds no partner."""
 SLOW_PERIOD_STEPS_MAX = 12
@@ -58,15 +58,14 @@ class MixSizes:
     num_values: int
     whole_bytes: int
     difference_bytes: int | None
-    """None if differences are sparse, and their size follows the density."""
+    """The size of a dense difference; None if they are sparse, and follow the density."""
     last_bytes: int
     outer_bytes: int = 0
     outer_group: int = 1
     """The most members of a Mix2; 1 in a run without one."""
 
     def num_partners(self, num_members: int) -> int:
-        """Returns the number of partners in one Mix1. A node that is alone plans as if it had
-        one."""
+        """Returns the number of partners in one Mix1. A lone node plans as if it had one."""
         most = {"pairwise": 1, "hypercube": 1, "exponential": 2, "ring": 2}
         return max(1, min(num_members - 1, most.get(self.mix, self.group_max - 1)))
 
@@ -97,15 +96,14 @@ class MixPlan(RoundPlan):
     mix2_s: float
     """The time that a learner is expected to wait in the Mix2 of a round."""
     mix2_rounds: int
-    """The last of each so many rounds has a Mix2. It is a power of two, so that plans
-    which differ still share the rounds of the rarer one."""
+    """The rounds from one Mix2 to the next. It is a power of two, so that differing plans
+    overlap."""
 
 
 def plan_mixes(
     least: SyncTimes, sizes: MixSizes, measured: Measurements, num_members: int
 ) -> MixPlan:
-    """Plans the rounds. `least` has the spec's H. It needs the step time of at least one
-    learner."""
+    """Plans the rounds. `least` has the spec's H. It needs one learner's step time."""
     pace_s = max(STEP_MIN_S, statistics.median_low(measured.steps_s))
     uplink = max(UPLINK_MIN, statistics.median_low(measured.uplinks or [UPLINK_ASSUMED]))
     control_bytes = least.num_fragments * CONTROL_BYTES

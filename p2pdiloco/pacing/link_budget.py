@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
 DENSE = 1.0
-"""All values, in a dense codec. A last merge is then the plain mean of the learners."""
+"""The density of all values, in a dense codec. A last merge is then the learners' plain mean."""
 WIDENING_MAX = 4.0
 """A merge carries at most this many times the values of a contribution, in a swarm of any size."""
 LINK_SHARE = 0.8
@@ -33,17 +33,17 @@ class LinkBudget:
     has_spreader: bool
 
     def messages_s(self, uplink: float) -> float:
-        """The shortest period that leaves most of this uplink, in bytes per second, to payloads."""
+        """Returns the shortest period that leaves most of this uplink, in bytes/s, to payloads."""
         return ROUND_BYTES * self.num_fragments / (MESSAGE_SHARE * uplink)
 
     def period_s(self, density: float, uplink: float) -> float:
-        """The shortest period into which payloads of this density fit."""
+        """Returns the shortest period into which payloads of this density fit."""
         ours = sparse_bytes(self.num_values, density)
         merge = sparse_bytes(self.num_values, merge_density(density, self.num_members))
         return self.period_for(ours, merge, uplink)
 
     def period_for(self, ours: float, merge: float, uplink: float) -> float:
-        """The shortest period into which a contribution and a merge of so many bytes fit."""
+        """Returns the shortest period into which a contribution and a merge of these sizes fit."""
         # Without a spreader everybody passes on one copy, and the holders double with each.
         passed_on, in_turn = 1.0, math.log2(self.num_members + 1)
         if self.has_spreader:
@@ -53,7 +53,7 @@ class LinkBudget:
         return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink
 
     def density(self, period_s: float, uplink: float) -> float:
-        """The highest that fits, on a scale with four steps to each doubling."""
+        """Returns the highest density that fits, on a scale with four steps to each doubling."""
         density = DENSITY_MAX
         while density > DENSITY_MIN and self.period_s(density, uplink) > period_s:
             density = max(DENSITY_MIN, density * 2**-0.25)
@@ -66,5 +66,5 @@ def sparse_bytes(num_values: int, density: float) -> float:
 
 
 def merge_density(density: float, num_members: int) -> float:
-    """The union of sparse contributions fills in, so a merge is cut to this density."""
+    """Returns the density to which a merge is cut, since the union of contributions fills in."""
     return min(2 * DENSITY_MAX, density * min(WIDENING_MAX, num_members))

@@ -74,7 +74,7 @@ class Pacer:
         self.model = LatencyModel()
         self._per_token = False
         self._other_model = LatencyModel()
-        """Seconds per token and seconds per answer do not mix, so each has a model."""
+        """The model of the unit that is not in use: seconds per token, or per answer."""
         self.pressure = Pressure()
         self.served: Served | None = None
         self.decisions: dict[int, Decision] = {}

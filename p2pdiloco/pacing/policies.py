@@ -24,7 +24,7 @@ LOSS_FALL_FULL = 0.05
 TOKENS_FULL = 1_000_000
 STALENESS_FULL_S = 1800.0
 COSTS_KEPT = 600
-"""Ten minutes at one per second: some cycles of whatever the machine is used for."""
+"""The costs kept, one per second: ten minutes cover some cycles of the machine's other work."""
 GAIN_MIN = 0.01
 """Waiting must promise to save this many late answers."""
 
@@ -204,8 +204,7 @@ class CostHistory:
         self._known = None
 
     def known(self) -> tuple[float, float, float]:
-        """Returns the mean costs of cheap and of dear moments, and the seconds of a mean dear
-        spell."""
+        """Returns the mean costs of cheap and of dear moments, and a dear spell's mean seconds."""
         if self._known is None:
             mean = fmean(self.costs)
             dear = [cost for cost in self.costs if cost > mean]
@@ -216,9 +215,7 @@ class CostHistory:
         return self._known
 
     def expected(self, left_s: float) -> float:
-        """The cost of a sync that is put off in a dear spell: until it ends, if it does so within
-        `left_s` (spells end as if at random), else to the end of the window.
-        """
+        """Returns the expected cost of a sync that waits out a dear spell, for at most `left_s`."""
         cheap, dear, spell_s = self.known()
         if not spell_s:
             return cheap
@@ -267,9 +264,7 @@ class Calibrated:
 
 @dataclass
 class RandomMoment:
-    """A moment of the window drawn at random, every step alike: the count-matched random schedule,
-    since every window holds one sync whatever the policy.
-    """
+    """Syncs at a step of the window that is drawn uniformly: the count-matched baseline."""
 
     rng: random.Random
     _drawn: dict[int, tuple[int, int]] = field(default_factory=dict)

@@ -30,7 +30,7 @@ class RolloutPlan(RoundPlan):
 
     @property
     def slow_step_s(self) -> float:
-        """No learner is too slow to be waited for, since a round opens only after the shares."""
+        """Infinite, since a round opens only after the shares and so waits for every learner."""
         return math.inf
 
     @property
@@ -41,7 +41,8 @@ class RolloutPlan(RoundPlan):
 def plan_waits(
     times: SyncTimes, payloads: Payloads, measured: Measurements, num_members: int, work_s: float
 ) -> RolloutPlan:
-    """`work_s` is the time from a merge until the next round opens, or 0 if that is not known."""
+    """Plans an rl round. `work_s` is the time from a merge until the next round, or 0 if
+    unknown."""
     budget = LinkBudget(
         num_values=payloads.num_values,
         largest_share=1.0,

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 STEPS_PER_PERIOD = 8
-"""A larger batch is taken once a period has twice as many updates."""
+"""The fewest updates in a period. The batch doubles once a period has twice as many."""
 STEPS_PER_RUN = 2000
 """The batch stays small enough for this many updates in the whole run."""
 SHORTNESS_MAX = 16.0
@@ -31,21 +31,20 @@ class Counters(Protocol):
 
 
 def effective_members(parts: Iterable[Counters]) -> float:
-    """Returns the number of equal learners whose merge has the same variance; about 1 if one
-    dominates."""
+    """Returns the number of equal learners whose merge has the same variance as that of `parts`."""
     weights = [part.tokens * part.tokens / part.steps for part in parts]
     total = math.fsum(weights)
     return min(MEMBERS_MAX, max(1.0, total * total / math.fsum(w * w for w in weights)))
 
 
 def outer_factor(members: float) -> float:
-    """The factor on the outer learning rate: members^(5/16)."""
+    """Returns the factor on the outer learning rate: members^(5/16)."""
     fourth = math.sqrt(math.sqrt(members))
     return fourth * math.sqrt(math.sqrt(fourth))
 
 
 def trend_gain(members: float) -> float:
-    """The multiple of the merges' moving mean that the outer step adds, in a run that keeps one.
+    """Returns the multiple of the merges' moving mean that the outer step adds.
 
     A longer step would overshoot in the steep directions, which a learner settles within a period.
     The mean holds only the flat ones, in which merge after merge goes the same way.
@@ -54,27 +53,26 @@ def trend_gain(members: float) -> float:
 
 
 def lookahead_factor(members: float, has_trend: bool = False) -> float:
-    """The factor on the share of its unsent work that a learner keeps in its weights. With a
-    trend, that work will move the model further once it is sent."""
+    """Returns the factor on the share of its unsent work that a learner keeps in its weights. With
+    a trend, that work will move the model further once it is sent."""
     return keep_factor(members) if has_trend else 1 / math.sqrt(members)
 
 
 def keep_factor(members: float) -> float:
-    """The factor on the work that a learner keeps while a merge is under way. That work has no
-    buffer to wait in."""
+    """Returns the factor on the work that a learner keeps while a merge is under way."""
     return 1 / math.sqrt(math.sqrt(members))
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:
-    """The multiple of the spec's batch, a power of two, for a learner that makes so many steps of
-    that batch in a period and in the run."""
+    """Returns the multiple of the spec's batch, a power of two, for a learner that makes so many
+    steps of that batch in a period and in the run."""
     most = min(period_steps / STEPS_PER_PERIOD, run_steps / STEPS_PER_RUN, BATCH_FACTOR_MAX)
     return 1 << max(0, int(most).bit_length() - 1)
 
 
 def rate_factor(batch_factor: int, members: float, run_steps: float = math.inf) -> float:
-    """The factor on the inner learning rates, which were tuned for `STEPS_PER_RUN` steps or more.
-    It is rounded, so that it seldom changes."""
+    """Returns the factor on the inner learning rates, rounded so that it seldom changes. The rates
+    were tuned for `STEPS_PER_RUN` steps or more."""
     shortness = min(SHORTNESS_MAX, max(1.0, STEPS_PER_RUN / max(1.0, run_steps)))
     return round(
         math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25), 1

@@ -17,7 +17,7 @@ from itertools import accumulate
 from typing import Literal, NamedTuple, TypeAlias
 
 Rules: TypeAlias = Literal["0.3", "0.4"]
-"""A signed run keeps timing its rounds as the release did that made it."""
+"""The release whose timing of rounds a signed run keeps."""
 
 FLOOR_SHARE = 0.5
 """Launches may come twice as fast as H steps / P, to catch up after a pause, not faster."""
@@ -70,7 +70,7 @@ def self_weighted_median(amounts: Sequence[float]) -> float:
 
 
 def steps_due(times: SyncTimes, fragment: int, version: int) -> int:
-    """Inner steps since receipt of `version` after which the next version is due."""
+    """Returns the inner steps since the receipt of `version` after which the next is due."""
     if version > 0:
         return times.inner_steps
     return max(1, (fragment + 1) * times.inner_steps // times.num_fragments)
@@ -110,9 +110,8 @@ def has_median_done(steps: Sequence[int], due: int) -> bool:
 
 
 DEFERRING_SHARE = 0.125
-"""If more than this part of the learners asks for time, a round waits: in a swarm of less than
-eight, if anybody does. No vote holds a round beyond its window.
-"""
+"""The share of learners beyond which their requests put a round off; of fewer than eight, one
+does."""
 
 
 def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> bool:
@@ -125,24 +124,22 @@ def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> 
 def launch_floor_s(
     times: SyncTimes, step_s: float, num_owned: int, share: float = FLOOR_SHARE
 ) -> float:
-    """Least time between two launches of a synchronizer that owns `num_owned` of the fragments."""
+    """Returns the least time between two launches of a synchronizer of `num_owned` fragments."""
     return share * times.inner_steps * step_s / max(1, num_owned)
 
 
 GRACE_UNKNOWN_S = 1.0
-"""This caps the grace window until xi_sync has been measured."""
+"""The longest grace window until xi_sync has been measured."""
 
 GRACE_UNKNOWN_STEPS = 2
 """The cap in steps, where steps are slow: a learner reports only between two steps."""
 
 
 def grace_s(times: SyncTimes, step_s: float, quorum_s: float, sync_s: float | None) -> float:
-    """Eq. 3: gamma * (tau xi_step - xi_quorum - xi_sync), at least 0. `quorum_s` is this round's or
-    its average.
+    """Returns the grace window of Eq. 3: gamma * (tau xi_step - xi_quorum - xi_sync), at least 0.
 
-    Ours differs in xi_step: the median ready learner's, where others take the slowest, since
-    periods are counted in median steps and a laptop that needs a minute for a step must not hold a
-    GPU's merges for a minute.
+    Our xi_step is the median ready learner's, not the slowest: periods are counted in median steps,
+    and a laptop that needs a minute for a step must not hold a GPU's merges for a minute.
     """
     slack = times.overlap_steps * step_s - quorum_s - (sync_s or 0.0)
     grace = times.grace_factor * max(0.0, slack)

@@ -24,22 +24,18 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A line for the log and the page that a person can read."""
+    """Write a line to the log and the status page."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class PrepareContribution:
-    """Snapshot the fragment at the learner's next boundary where it stands on `round.version - 1`,
-    and encode it.
+    """Snapshot the fragment at the learner's next step boundary on `round.version - 1`, and encode
+    it in place of any earlier contribution. Answer: ContributionPrepared or ContributionFailed.
 
-    With `hold` the learner then stands still until it receives a state of the fragment. With
-    `at_once` the snapshot of its last boundary is taken, and there may be none. Without a
-    `density` a sparse codec uses the spec's.
-
-    Answer: ContributionPrepared or ContributionFailed. Replaces an earlier contribution of the same
-    fragment.
+    With `hold`, the learner then blocks until it receives the fragment. With `at_once`, its last
+    snapshot is taken, if it has one. Without a `density`, a sparse codec uses the spec's.
     """
 
     round: RoundId
@@ -111,25 +107,23 @@ class DropProof:
 
 @dataclass(frozen=True, slots=True)
 class KeepFallback:
-    """Keep the present state of every fragment on disk until DropFallback. Meanwhile this node's
-    own answer to FetchRecords is that lineage, and a restart begins from it. Answer: FallbackKept.
-    """
+    """Keep the present state of every fragment on disk until DropFallback. Meanwhile a restart
+    begins from it, and our own disk answers FetchRecords with it. Answer: FallbackKept."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropFallback:
-    """The state that the replica holds is to stay."""
+    """Delete the fallback, and keep the state that the replica holds."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScoreModel:
-    """Measure the held-out loss of the replica's model, on the same batches each time. Answer:
-    ModelScored."""
+    """Measure the replica's held-out loss, always on the same batches. Answer: ModelScored."""
 
 
 @dataclass(frozen=True, slots=True)
 class SaveOrders:
-    """The log of orders has grown; write it to disk."""
+    """Write the log of orders to disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +135,7 @@ class PauseLearner:
 
 @dataclass(frozen=True, slots=True)
 class LimitLearner:
-    """Act as if paused once the running learner has trained this many tokens. None lifts that."""
+    """Pause the learner once it has trained this many tokens since its start; None lifts that."""
 
     tokens: int | None
 
@@ -195,8 +189,7 @@ class CommitRecord:
 
 @dataclass(frozen=True, slots=True)
 class FetchRecords:
-    """Ask a donor for its merge records. Answer: RecordsFetched or RecordsFailed. `peer` may be
-    this node: its disk is a donor too."""
+    """Ask a donor, or our own disk, for merge records. Answer: RecordsFetched or RecordsFailed."""
 
     peer: PeerId
     fragment: int
@@ -207,11 +200,8 @@ class FetchRecords:
 class CatchUp:
     """Load `snapshot` if there is one, then apply the merges of `records` in order.
 
-    All bytes may come from our own disk or any of `donors`. `vouching` are the records that lead to
-    the snapshot, as far as they are known, its own last; none at version 0.
-
-    Answer: StateReached for the snapshot and for each record, or CatchUpFailed, after which nothing
-    more comes.
+    The bytes come from our own disk or from `donors`. `vouching` are the known records up to the
+    snapshot's own. Answer: StateReached for the snapshot and each record, until any CatchUpFailed.
     """
 
     fragment: int
@@ -220,7 +210,7 @@ class CatchUp:
     records: tuple[Record, ...]
     donors: tuple[PeerId, ...]
     rolls_back: bool = False
-    """Whether the lineage that we hold is void, so that it must not return after a restart."""
+    """Whether our lineage is being reverted, so that it must not return after a restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,9 +229,8 @@ class InstallFragment:
 
 @dataclass(frozen=True, slots=True)
 class OpenMix:
-    """Serve our start of this round to these partners, and to nobody else; what was kept for the
-    fragment's earlier exchanges is dropped.
-    """
+    """Serve our parameters at the start of this round to these partners only, and drop those of
+    earlier rounds."""
 
     mix: MixId
     partners: tuple[PeerId, ...]
@@ -269,8 +258,8 @@ class CutRound:
 
 @dataclass(frozen=True, slots=True)
 class FinishRound:
-    """The outer step: on our start mixed with those of `starts`, with our outer gradient mixed with
-    those of `outers`, if it was cut. The learner goes on from there.
+    """Take the outer step. Our start is mixed with the partners' in `starts`, and our outer
+    gradient with theirs in `outers`, if there is a Mix2. The learner goes on from the result.
 
     Answer: FragmentInstalled and RoundFinished, both of `version`; or RoundUnfinished.
     """
@@ -281,17 +270,16 @@ class FinishRound:
     starts: Row
     outers: Row | None
     outer_learning_rate: float | None = None
-    """Without one, the spec's applies."""
+    """The amended rate; None is the spec's."""
     is_last: bool = False
-    """If so, there is no outer step and no FragmentInstalled: the new state is the mean of ours and
-    those of `starts`, as they were swapped in the part `local`."""
+    """Whether to take the mean of our state and those of `starts` instead, as they were swapped in
+    the part `local`. No FragmentInstalled follows then."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeValues:
-    """Copy what the learner has made of `version` of the fragment, for these partners to fetch.
-    Answer: ValuesTaken or ValuesLost.
-    """
+    """Copy the learner's values of the fragment, trained from `version`, for these partners to
+    fetch. Answer: ValuesTaken or ValuesLost."""
 
     fragment: int
     round: int
@@ -301,9 +289,8 @@ class TakeValues:
 
 @dataclass(frozen=True, slots=True)
 class BlendValues:
-    """Have the learner add the weighted differences of the partners' values to its own; its
-    counters go on. Answer: ValuesBlended or ValuesLost.
-    """
+    """Have the learner add the partners' weighted differences to its values, and keep its counters.
+    Answer: ValuesBlended or ValuesLost."""
 
     fragment: int
     round: int

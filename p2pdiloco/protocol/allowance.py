@@ -13,8 +13,8 @@ from p2pdiloco.protocol.actions import LimitLearner
 from p2pdiloco.protocol.state import CoreState
 
 SURPLUS = 1 / 32
-"""The shares add up to this much more than the run, so that one merge usually reaches the end. The
-learners of a long run get there before they rest."""
+"""The share by which the allowances together exceed the run, so that one merge usually reaches the
+end. The learners of a long run get there before they rest."""
 REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
 """If nothing is merged for this long and this many periods, the learner goes on without a limit. A
 synchronizer of 0.3.0 may be waiting for its steps."""
@@ -29,12 +29,12 @@ class Progress(Protocol):
 
 
 class Allowance:
-    """Keeps `is_resting` of the node's state."""
+    """Sets the learner's limit on tokens, and marks it as resting once it has reached that."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
         self._node, self._progress = node, progress
         self._num_tokens = 0
-        """Those that the running learner has trained."""
+        """The tokens that the running learner has trained."""
         self._limit: int | None = None
         self._rest = (-1, 0.0)
         """The merged tokens at which the learner last began to rest, and when."""

@@ -9,8 +9,7 @@ FORGIVEN_AFTER_S = 3600.0
 
 
 class Backoff:
-    """Pauses by peer. The first lasts `first_s`, each further one twice as long, at most
-    `longest_s`."""
+    """Keeps a pause for each peer: `first_s` at first, then doubled each time up to `longest_s`."""
 
     def __init__(self, first_s: float, longest_s: float):
         self.first_s = first_s
@@ -45,5 +44,5 @@ class Backoff:
 
 
 def backoff_s(first_s: float, failures: int, longest_s: float) -> float:
-    """The wait after so many failures in a row (at least one)."""
+    """Returns the wait after so many failures in a row (at least one)."""
     return min(first_s * 2.0 ** min(failures - 1, 32), longest_s)

@@ -12,11 +12,11 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX, Member
 from p2pdiloco.protocol.state import CoreState
 
 NAMES_SHOWN = 6
-"""More would make the sentence too long for a terminal; the page lists all members."""
+"""The most names in the sentence, so that it fits a terminal; the page lists all members."""
 
 
 class CommonStart:
-    """Keeps `awaits_start` and `awaited` of the node's state."""
+    """Decides when the wait for the start is over, and until then says who is missing."""
 
     def __init__(self, node: CoreState) -> None:
         self._node = node
@@ -24,7 +24,7 @@ class CommonStart:
         self._was_loaded = False
 
     def update(self, beats: bool) -> bool:
-        """Call it after each event. Returns whether there is news for the other members."""
+        """Ends the wait if it may. Returns whether there is news for the other members."""
         node = self._node
         if not node.awaits_start:
             return False
@@ -54,7 +54,7 @@ class CommonStart:
         return "the run has started" if has_begun else None
 
     def _sentence(self) -> str:
-        """It is empty while this node is not ready itself."""
+        """Describes who is waited for; empty while this node is not ready itself."""
         node, num = self._node, self._node.config.wait_for
         if not (node.is_loaded or node.config.is_observer):
             return ""

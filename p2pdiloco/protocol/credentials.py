@@ -63,6 +63,5 @@ def credential_bytes(run_id: str, peer: str, grant: Grant) -> bytes:
 
 
 def signed_bytes(domain: str, *fields: object) -> bytes:
-    """Returns the bytes to sign. The domain keeps a signature from being valid for anything
-    else."""
+    """Returns the bytes to sign. The domain makes a signature invalid for any other purpose."""
     return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))

@@ -31,7 +31,7 @@ AHEAD_S = 20.0
 AHEAD_EPOCHS_MAX = 0.25
 """All claims together cover at most this much of an epoch, so that a short one is shared too."""
 AHEAD_STEPS_MIN = 2
-"""The learner draws its next batch before the core hears of the last."""
+"""The fewest steps that a claim covers: the learner draws a batch before it reports the last."""
 GONE_S = 30.0
 """A silent member may still merge its work, so that is dealt again only after this long."""
 NEWS_BEATS = STRETCH_MAX + 1
@@ -65,8 +65,8 @@ class Dealer:
         self._dealt: list[Span] = []
 
     def save(self) -> list[int]:
-        """Returns the state to save. A restart loses the unmerged work, so its blocks count as
-        unread."""
+        """Returns the read blocks to save. Unmerged ones are left out, since a restart loses
+        them."""
         return list(flattened(Spans(self._unmerged).outside(self._read)))
 
     def resume(self, saved: Sequence[int]) -> None:
@@ -93,7 +93,7 @@ class Dealer:
             self._deal()
 
     def heard(self, sender: PeerId) -> None:
-        """Takes the sender's newest heartbeat."""
+        """Merges the sender's report of its blocks into ours, and gives way to its claim."""
         member = self._node.membership.members.get(sender)
         if not (member and (heartbeat := member.heartbeat) and self._node.cooled_down(sender)):
             return
@@ -158,7 +158,8 @@ class Dealer:
             taken.add(span)
 
     def _free_place(self, taken: Spans, num_blocks: int) -> Span:
-        """The rest of a gap in the earliest epoch that has one; if possible, the one we are in."""
+        """Returns free blocks of the earliest epoch that has some; if possible, those after
+        ours."""
         epoch_blocks, rng = self._deck.epoch_blocks, self._node.rng
         first = taken[0][1] if taken and taken[0][0] == 0 else 0
         start = first - first % epoch_blocks
@@ -222,14 +223,13 @@ class Dealer:
         return max(AHEAD_STEPS_MIN * self._step_blocks, min(in_time, in_epoch))
 
     def _num_pending(self) -> int:
-        """The blocks whose tokens are not yet in every fragment."""
+        """Returns the number of blocks whose tokens are not yet in every fragment."""
         ledger = self._node.ledger
         fragments = zip(ledger.pending, ledger.carried, strict=True)
         return self._deck.blocks_of(max(num + sum(carried.values()) for num, carried in fragments))
 
     def _speeds(self) -> dict[PeerId, float]:
-        """Returns the speeds of the members that read dealt blocks, which an attached script does
-        not."""
+        """Returns the speeds of the members that read dealt blocks; attached scripts do not."""
         node = self._node
         heard = node.membership.ready(node.now)
         speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}

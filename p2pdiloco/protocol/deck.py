@@ -8,9 +8,9 @@ many examples it has.
 from dataclasses import dataclass
 
 SHARD_BLOCKS = 4096
-"""A block of a full shard has about 500 tokens. Some blocks of a small one are empty."""
+"""The blocks of a shard: about 500 tokens each in a full one, and some empty in a small one."""
 BEGUN_KEPT = 64
-"""A learner skips its last spans in a new deal, which may be older than its report of them."""
+"""The number of its last spans that a learner skips in a new deal, which may predate them."""
 
 
 @dataclass(frozen=True, slots=True)

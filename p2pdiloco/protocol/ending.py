@@ -16,7 +16,7 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
 WITNESSES_MAX = 16
-"""A node compares its model with that of the members that it heard last."""
+"""The number of members, heard last, with which a node compares its final model."""
 LINGER_HEARTBEATS = 3
 """Agreement must last this long, so that the others see it too."""
 ABSENT_S = 30.0
@@ -39,15 +39,14 @@ class Progress(Protocol):
 
 
 def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
-    """Orders whole models like lineages, and in gossip by their rounds."""
+    """Returns the sort key of a whole model: its lineages' weight, or in gossip its rounds."""
     epoch, witnessed = sum(h.epoch for h in heads), sum(h.tokens_witnessed for h in heads)
     tokens, versions = sum(h.tokens_total for h in heads), sum(h.version for h in heads)
     return epoch, witnessed, tokens, versions, [h.digest for h in heads]
 
 
 class Ending:
-    """The state machine of a run's end. `explanation` says what the end waits for, or how it
-    went."""
+    """Ends the run. `explanation` says what the end is waiting for, or how it went."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
         self.node, self._progress = node, progress
@@ -74,7 +73,7 @@ class Ending:
         node.sealed_by = node.me if node.config.is_observer and node.is_confirmed else None
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Takes note of the seal of the first peer, which an invite names first, or breaks ours."""
+        """Follows the first peer's seal, or breaks our own for a heavier confirmed model."""
         node = self.node
         if not node.is_ending:
             return
@@ -166,7 +165,7 @@ class Ending:
         ]
 
     def _num_unheard(self) -> int:
-        """Members that were discovered lately and may hold a newer model, as after a blackout."""
+        """Counts the members that were just discovered, which may hold a newer model."""
         node = self.node
         unheard = (m for m in node.membership.members.values() if not m.incarnation)
         return sum(node.now < m.since + ABSENT_S and not m.left for m in unheard)

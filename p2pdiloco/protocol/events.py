@@ -27,16 +27,16 @@ class MessageArrived:
     sender: PeerId
     message: Message
     credential: Credential | None = None
-    """The sender's, from the certificate that the shell has checked."""
+    """The sender's credential, from the certificate that the shell has checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeersFound:
-    """Discovery has looked; `peers` may be empty, and may have been known before."""
+    """Discovery has found these peers, which may be none, or known already."""
 
     peers: tuple[PeerId, ...]
     credentials: tuple[Credential, ...] = ()
-    """Those in the peers' records, which the shell has checked."""
+    """The credentials in the peers' DHT records, which the shell has checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +150,7 @@ class RoundMerged:
     state_digest: str
     norm: float = 0.0
     discounted: int = 0
-    """A robust run puts this and `norm` into the record."""
+    """The claimed tokens that a robust merge does not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +275,7 @@ class StateReached:
     state_digest: str
     record: Record | None
     cosine: float | None = None
-    """In a run that counts by invite: of the merge with our contribution, if it lists one."""
+    """The cosine of the merge with our contribution to it, in a run that counts by invite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,9 +323,7 @@ class RoundCut:
 
 @dataclass(frozen=True, slots=True)
 class RoundFinished:
-    """Answers FinishRound: the learner goes on from the start of round `version`, whose state is
-    held and has this digest. FragmentInstalled came before.
-    """
+    """Answers FinishRound, after FragmentInstalled: round `version` starts from this state."""
 
     fragment: int
     version: int
@@ -334,7 +332,7 @@ class RoundFinished:
 
 @dataclass(frozen=True, slots=True)
 class RoundUnfinished:
-    """Answers CutRound or FinishRound: the state is as it was, what the learner holds unknown."""
+    """Answers CutRound or FinishRound: our state is unchanged, and the learner's is unknown."""
 
     fragment: int
     round: int
@@ -368,7 +366,7 @@ class ValuesLost:
 
 @dataclass(frozen=True, slots=True)
 class WrongBytes:
-    """A donor sent bytes that are not those of the digest it was asked for."""
+    """A donor sent bytes that do not match the digest that it was asked for."""
 
     peer: PeerId
     reason: str
@@ -390,12 +388,12 @@ class CodeFailed:
 
 @dataclass(frozen=True, slots=True)
 class SettleAsked:
-    """Open and join no more rounds; reach the newest heads and stay there."""
+    """The node is asked to join no more rounds, and to reach the newest heads."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveAsked:
-    """The owner stops this node."""
+    """The node is asked to leave the run."""
 
 
 LearnerEvent = (

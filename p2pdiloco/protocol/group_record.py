@@ -17,7 +17,7 @@ from p2pdiloco.protocol.ids import PeerId
 GROUP_MAX = 44
 """The most groups, and members of a group: 1,936 members, whose record is within its size limit."""
 COUNTER_LIMIT = 2**32
-"""A member's tokens and steps in one round are below this."""
+"""The exclusive limit on a member's tokens and steps in one round."""
 
 _TAG_BYTES = 6
 _ENTRY = struct.Struct(f"<{_TAG_BYTES}sI")

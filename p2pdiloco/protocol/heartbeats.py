@@ -19,10 +19,10 @@ from p2pdiloco.protocol.wire import (
 
 
 class Heartbeats:
-    """`subscribers` names the peers that get each heartbeat, beside the usual random audience.
+    """Sends heartbeats to a random audience, and to the peers that `subscribers` returns.
 
-    A small swarm skips heartbeats on slow links, except those to subscribers and those of a node
-    that is joining or ending.
+    A small swarm skips some on slow links, unless they go to subscribers or the node is joining or
+    ending.
     """
 
     def __init__(self, state: CoreState, subscribers: Callable[[], Sequence[PeerId]]):
@@ -146,8 +146,7 @@ class Heartbeats:
         )
 
     def _head(self, register: FragmentProgress) -> Head:
-        """Returns a fragment's head, the same object while unchanged, since receivers keep
-        heartbeats."""
+        """Returns the head to announce. An unchanged one is reused, since receivers keep it."""
         kept, chain = self._heads[register.index], register.chain
         if checked := self.state.trial.heads.get(register.index):
             return checked

@@ -14,7 +14,7 @@ Count = Annotated[int, Field(ge=0, lt=2**63)]
 Seconds = Annotated[float, Field(ge=0, le=1e9, allow_inf_nan=False)]
 PeerText = Annotated[PeerId, Field(min_length=1, max_length=128, pattern=r"^[!-~]*$")]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
-"""blake2b-256, in hex."""
+"""A blake2b-256 digest, in hex."""
 SENTENCE_CHARS_MAX = 200
 Sentence = Annotated[str, Field(max_length=SENTENCE_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 """Text for people; without control characters, since logs and terminals show it."""
@@ -41,9 +41,8 @@ class RoundId:
 
 
 MixPart = Literal["start", "outer", "local"]
-"""The parameters at the start of a round, the outer gradient at its end; or the learner's values,
-in a swarm below its quorum.
-"""
+"""What partners swap: the parameters at a round's start, the outer gradient at its end, or the
+learner's values."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -59,5 +58,5 @@ class MixId:
 
 
 def sentence(text: str) -> str:
-    """`text` as a `Sentence`: printable, and cut if it is too long."""
+    """Returns the text as a `Sentence`: printable, and cut if it is too long."""
     return printable(text[:SENTENCE_CHARS_MAX])

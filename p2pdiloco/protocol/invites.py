@@ -13,12 +13,11 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.state import CoreState
 
 CREDENTIALS_MAX = 2 * MEMBERS_MAX
-"""Beyond this many, those of keys that are no longer in the view are dropped."""
+"""The most credentials kept. Beyond it, those of keys that have left the view are dropped."""
 
 
 def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bool:
-    """Takes the credential that came with a message. Returns whether the sender's invite is known,
-    or need not be.
+    """Records a message's credential, and returns whether the message may be handled.
 
     A key keeps its invite until the owner revokes that, or grants one that lasts longer. So it
     cannot go back and forth, and all nodes end with the same.
@@ -36,15 +35,14 @@ def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bo
 
 
 def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
-    """A record may be older than what its key has shown us, so it changes no invite."""
+    """Records the credentials of unknown keys. They may be old, so they replace none."""
     for credential in credentials if node.config.by_invite else ():
         if credential.peer != node.me and credential.peer not in node.credentials:
             _keep(node, credential)
 
 
 def learn_maker(node: CoreState, record: Record) -> None:
-    """Takes the credential that a record shows for its synchronizer, whom we may never have met.
-    The record may be false, so the credential is checked here."""
+    """Verifies and records the credential that a record shows for its synchronizer."""
     config, verify = node.config, node.signer.verify_with_key
     shown = (each for each in record.credentials[:1] if each.peer == record.synchronizer)
     discovered(node, [c for c in shown if is_signed(c, config.run_id, config.owner, verify)])

@@ -33,7 +33,7 @@ REASONS_KEPT = 64
 """Each merge may bring a new reason, so beyond this many the rarest are counted together."""
 OTHER_REASONS = "other reasons"
 MARKS_MAX = 64
-"""Per fragment. Marks lie `RECORDS_KEPT` versions apart, so they cover days of merges."""
+"""The most marks per fragment. They lie `RECORDS_KEPT` versions apart, and so cover days."""
 
 
 def kept_counters(share: float, steps: int, tokens: int) -> tuple[int, int]:
@@ -52,8 +52,8 @@ class Settlement:
     """("rejected" | "lost", reason) -> tokens; with `merged` they sum to `tokens`."""
 
     def add(self, tokens: int, merged: int, offered: int, kind: str, reason: str) -> None:
-        """Adds tokens. `offered` ones were ready in a round; those not merged are `kind` for
-        `reason`, the rest overlapped."""
+        """Adds tokens. Those that were `offered` to a round and not merged are `kind` for
+        `reason`."""
         offered = min(max(offered, merged), tokens)
         self.tokens += tokens
         self.merged += merged
@@ -61,11 +61,9 @@ class Settlement:
         self._put("lost", OVERLAP if offered else reason, tokens - offered)
 
     def revise(self, merged: int, reason: str = BRANCH) -> int:
-        """Sets what the lineage says was merged; returns by how many tokens `tokens` had to grow
-        for that. What was merged and is not any more is lost for `reason`.
-
-        It grows only when the node died after it contributed and before its ledger was saved.
-        """
+        """Sets the merged tokens, and counts those that no longer are as lost for `reason`. Returns
+        by how much `tokens` had to grow, as after a crash between a contribution and the next
+        save."""
         grown = max(0, merged - self.tokens)
         self.tokens += grown
         change = merged - self.merged - grown
@@ -86,7 +84,7 @@ class Settlement:
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """Token-fragments; `rejected` and `lost` by reason."""
+    """The sums of a ledger, in token-fragments. `rejected` and `lost` are by reason."""
 
     processed: int
     merged: int
@@ -101,11 +99,11 @@ class Totals:
 
 
 class Ledger:
-    """Sums over all fragments, and the newest `RECORDS_KEPT` settlements of each, which can still
-    be revised.
+    """Accounts for a node's tokens. The newest `RECORDS_KEPT` settlements of a fragment can be
+    revised.
 
-    What `totals` and `save` cost does not grow with the number of merges: both are kept up to date
-    by `_withdraw` and `_deposit`, between which alone a settlement changes.
+    A settlement changes only between `_withdraw` and `_deposit`, which keep the sums and the saved
+    form current. So the cost of `totals` and `save` does not grow with the number of merges.
     """
 
     def __init__(self, num_fragments: int):
@@ -169,8 +167,8 @@ class Ledger:
             carried[next_oldest] += carried.pop(oldest)
 
     def share(self, fragment: int, version: int) -> None:
-        """Counts the tokens carried in our state of `version` as merged: another node has mixed
-        it."""
+        """Counts the tokens carried up to `version` as merged, since another node has mixed
+        them."""
         for made in [v for v in self.carried[fragment] if v <= version]:
             tokens = self.carried[fragment].pop(made)
             settlement = self._withdraw(fragment, made)
@@ -209,8 +207,8 @@ class Ledger:
             self._deposit(fragment, later, settlement)
 
     def totals(self, closed: Collection[int] = ()) -> Totals:
-        """The pending tokens of `closed` fragments count as lost. They are not settled, since an
-        amendment may take the run up again."""
+        """Returns the sums. The pending tokens of `closed` fragments count as lost, but are not
+        settled, since an amendment may take the run up again."""
         late = sum(self.pending[fragment] for fragment in closed)
         split: dict[str, dict[str, int]] = {"rejected": {}, "lost": {}}
         for (kind, reason), tokens in sorted(self._fates.items()):
@@ -260,7 +258,7 @@ class Ledger:
             self._fates -= {(kind, reason): tokens}
 
     def save(self) -> dict[str, Any]:
-        """Plain data for JSON; nothing changes it afterwards."""
+        """Returns a copy as plain data for JSON."""
         return {
             "processed": self._processed,
             "pending": list(self.pending),

@@ -33,14 +33,14 @@ from p2pdiloco.protocol.ids import (
 from p2pdiloco.protocol.orders import Order
 
 RECORDS_KEPT = 256
-"""A node that missed fewer merges of a fragment than this can still account for its tokens."""
+"""The records kept per fragment. A node that missed fewer can still account for its tokens."""
 CONTRIBUTORS_MAX = 64
 """Contributors of one merge; the synchronizer pulls from each, so its downlink bounds them."""
 RECORD_BYTES_MAX = 48 * 1024
 REFUSAL_BYTES_MAX = 320
-"""This bounds each reason, so that a record with the most refusals is within the size limit."""
+"""The longest reason, so that a record with the most refusals is within the size limit."""
 TOKENS_MAX = 2**50
-"""More tokens than this in one contribution are a lie or a bug."""
+"""The most tokens of one contribution; more are a lie or a bug."""
 ROLLBACK_MAX = 8
 """A false merge is undone while it is among this many newest ones of its fragment."""
 
@@ -56,7 +56,8 @@ class Signer(Protocol):
 
 
 class Weight(NamedTuple):
-    """Ranks lineages: the heavier wins. The first two are 0 unless the run counts by invite."""
+    """The rank of a lineage: the heavier wins. The first two are 0 unless the run counts by
+    invite."""
 
     epoch: int = 0
     tokens_witnessed: int = 0
@@ -81,13 +82,14 @@ class Contributor:
     tokens: Annotated[int, Field(ge=1, le=TOKENS_MAX)]
     steps: Annotated[int, Field(ge=1, lt=2**40)]
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
-    """Every contributor of a robust run has one."""
+    """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
-    """In a run that counts by invite, the synchronizer gives the keys of each invite one number."""
+    """The number that all keys of an invite share in this record, in a run that counts by
+    invite."""
 
 
 class Subject(NamedTuple):
-    """What the contributors of a round attest in a run that counts by invite. `tokens_total` is the
+    """What a round's contributors sign in a run that counts by invite. The tokens are the
     parent's."""
 
     fragment: FragmentIndex
@@ -126,7 +128,7 @@ def refusal(peer: PeerId, reason: str) -> Refused:
 
 
 def period_of(contributors: Iterable[Contributor]) -> int:
-    """Inner steps of the median contributor since it received the version before."""
+    """Returns the median contributor's inner steps since it received the version before."""
     return median_low(contributor.steps for contributor in contributors)
 
 
@@ -158,7 +160,7 @@ class Record:
     progress: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """In an adaptive run, the inner steps of all periods so far. Learning rates follow it."""
     groups: Annotated[tuple[GroupRecord, ...], Field(max_length=GROUP_MAX), OMITTED_IF_EMPTY] = ()
-    """In a two-stage merge the contributors are aggregators, and this has the group of each."""
+    """The group of each contributor in a two-stage merge, whose contributors are aggregators."""
     amendment: Annotated[Order | None, OMITTED_IF_EMPTY] = None
     """The owner's order whose learning rates apply. It is embedded, so replicas need no log."""
     is_final: Annotated[bool, OMITTED_IF_EMPTY] = False
@@ -178,7 +180,7 @@ class Record:
     tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The tokens of the witnessed merges before this one, as its contributors have signed them."""
     voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
-    """A lone merge has one if a witnessed merge came before it."""
+    """The proof of the last witnessed merge, if this one is lone."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """In a run that counts by invite, the synchronizer's clock, since 1970."""
     bystander: Annotated[Contributor | None, OMITTED_IF_EMPTY] = None
@@ -211,14 +213,14 @@ class Record:
 
     @cached_property
     def witnesses(self) -> tuple[Credential, ...]:
-        """Two signers of different invites, or none: then the merge is *lone*."""
+        """The credentials of two signers of different invites. Without them the merge is *lone*."""
         signed = {part.peer for part in self.signers}
         by_invite = {each.invite: each for each in self.credentials if each.peer in signed}
         return tuple(by_invite.values())[:2] if len(by_invite) > 1 else ()
 
     @property
     def invite(self) -> str:
-        """The synchronizer's, in a run that counts by invite."""
+        """The synchronizer's invite, in a run that counts by invite."""
         return self.credentials[0].invite if self.credentials else ""
 
     @property
@@ -230,7 +232,7 @@ class Record:
 
     @property
     def tokens_witnessed(self) -> int:
-        """What two members have signed of the lineage. Lone merges add nothing to it."""
+        """The lineage's tokens that two members have signed. Lone merges add none."""
         if self.witnesses:
             return self.tokens_attested
         return self.voucher.subject.tokens_attested if self.voucher else 0
@@ -277,8 +279,7 @@ def _packed(record: Record) -> bytes:
 
 
 def unpack_record(data: bytes) -> Record:
-    """Parses a record, checking only shape and bounds; `check_record` does the rest. Raises
-    PeerError."""
+    """Parses a record, and checks only its shape and bounds. Raises PeerError."""
     if len(data) > RECORD_BYTES_MAX:
         raise PeerError(f"a merge record of {len(data)} bytes; at most {RECORD_BYTES_MAX} are read")
     try:
@@ -288,9 +289,8 @@ def unpack_record(data: bytes) -> Record:
 
 
 def check_record(record: Record, run_id: str, signer: Signer) -> None:
-    """Raises PeerError unless the record is of this run, signed by the synchronizer that it names,
-    and short enough for those who are to read it from a disk or a donor.
-    """
+    """Raises PeerError unless the record is of this run, signed by its synchronizer, and not too
+    long."""
     num_bytes = len(record.signed_part) + len(record.signature)
     if num_bytes > RECORD_BYTES_MAX:
         raise PeerError(f"a merge record of {num_bytes} bytes; at most {RECORD_BYTES_MAX} are read")
@@ -391,7 +391,7 @@ class Chain:
             self.base, self.base_digest = first.version, first.digest
 
     def common_version(self, records: Sequence[Record]) -> int | None:
-        """The newest version on which this chain and `records` (contiguous, ascending) agree."""
+        """Returns the newest version on which this chain and the contiguous `records` agree."""
         for record in reversed(records):
             if self.digest_at(record.version) == record.digest:
                 return record.version
@@ -401,9 +401,7 @@ class Chain:
 
 
 def check_links(records: Sequence[Record], fragment: int, check: Callable[[Record], None]) -> None:
-    """Raises PeerError unless `records` are one fragment's, contiguous, each naming the one
-    before.
-    """
+    """Raises PeerError unless `records` are of this fragment, and each follows the one before."""
     for record in records:
         check(record)
         if record.fragment != fragment:

@@ -18,7 +18,7 @@ from p2pdiloco.protocol.wire import SIGHTINGS_MAX, Heartbeat, Sighting
 
 HEARTBEAT_S = 1.0
 SUSPECT_MIN_S = 3.0
-"""Three lost heartbeats in a row are bad luck on a home link, not a death."""
+"""The shortest timeout. Three lost heartbeats in a row are bad luck on a home link, not a death."""
 SUSPECT_MAX_S = 15.0
 BRISK_MB_S, STRETCH_MAX = 0.048, 3
 """Heartbeats to four peers, with their answers, take 3 % of this uplink. Between a slower node and
@@ -39,7 +39,7 @@ MEMBERS_MAX = 4096
 HEARSAY_MAX = MEMBERS_MAX // 2
 """Beyond this size a view admits newcomers only by direct contact: sightings may be forged."""
 FANOUT = 4
-"""With this many recipients beside the synchronizers, news reaches n members in log4(n) hops."""
+"""The random recipients of a heartbeat, by which news reaches n members in log4(n) hops."""
 ALL_TO_ALL_MAX = 8
 """Up to this many members, heartbeats go to every member."""
 LOOK_MAX = 32
@@ -48,7 +48,7 @@ VOICES_MAX = 64
 """The swarm's pace is estimated from the direct heartbeats of this many members. Their median is
 within a tenth of the ranks of the true median, nine times in ten."""
 REPORTERS_MAX = 32
-"""Members that report to a synchronizer in one period; a home link takes no more beside a merge."""
+"""The most members that report to a synchronizer per period, as a home link allows."""
 
 
 @dataclass(slots=True)
@@ -105,12 +105,12 @@ Heard = Sequence[tuple[Member, Heartbeat]]
 
 @dataclass
 class Membership:
-    """The members other than this node, in an order that does not depend on hashing. `revision`
-    grows whenever the election's candidates may have changed, and `changed` names them."""
+    """This node's view of the other members, in an order that does not depend on hashing.
+    `revision` grows whenever the election's candidates may have changed."""
 
     me: PeerId
     members: dict[PeerId, Member] = field(default_factory=dict)
-    """The member with the newest news comes last."""
+    """The members by id, the one with the newest news last."""
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
     """The members whose candidacy may have changed. The strategy clears it."""
@@ -121,12 +121,12 @@ class Membership:
     ignored: frozenset[PeerId] = frozenset()
     """The members whose claims about their learners do not count."""
     own_mb_s: float | None = None
-    """Our uplink, while heartbeats are spaced out for slow ones; see `stretch`."""
+    """Our uplink, if heartbeats are spaced out on slow links; see `stretch`."""
     round_trip_s: float = 0.0
     """The round trip to the farther members, as the shell measures it."""
     member_of: Callable[[PeerId], PeerId] | None = None
-    """In a run that counts by invite: the member that a key belongs to. Samples then count members,
-    and hearsay cannot contradict what a key has lately said itself."""
+    """Maps a key to its member, in a run that counts by invite. Samples then count members, and
+    hearsay cannot contradict what a key has lately said itself."""
     _rumour: PeerId | None = None
 
     # ---------------------------------------------------------------- news
@@ -225,7 +225,7 @@ class Membership:
         self._voices.pop(peer, None)
 
     def reconsider(self, peer: PeerId) -> None:
-        """Notes that the peer's candidacy has changed for a reason that is not kept here."""
+        """Marks the peer's candidacy as changed, so that elections are updated."""
         if peer in self.members:
             self._changes(peer)
 
@@ -257,8 +257,8 @@ class Membership:
         return HEARTBEAT_S * self.slowness
 
     def stretch(self, uplink_mb_s: float) -> int:
-        """The periods between two heartbeats to or from a peer with this uplink. The slower end
-        decides, since a receiver sends an answer and acknowledgements."""
+        """Returns the periods between two heartbeats to or from a peer with this uplink. The slower
+        end decides, since a receiver sends an answer and acknowledgements."""
         if self.own_mb_s is None:
             return 1
         slower = min(self.own_mb_s or math.inf, uplink_mb_s or math.inf)
@@ -342,6 +342,7 @@ def _drawn(names: list[PeerId], num: int, rng: random.Random) -> list[PeerId]:
 
 
 def weight(uplink_mb_s: float) -> float:
+    """Returns an uplink's weight in elections: the nearest power of two, within bounds."""
     if uplink_mb_s <= 0:
         return 1.0
     return float(2.0 ** round(math.log2(min(max(uplink_mb_s, 2**-4), 2**4))))

@@ -20,12 +20,12 @@ PLANNED_STEPS_MAX = 2 * STEPS_PER_PERIOD * BATCH_FACTOR_MAX
 """The longest period that a plan fills with larger batches: 40 s at 10 ms for each of the spec's.
 A node's own plan cannot be the limit, since plans differ and follow claimed step times."""
 STEPS_GROWTH = 1.5
-"""Beyond that multiple of H, the steps of a merge count up to this multiple of its parent's. Else
-two members could vouch for each other's claims."""
+"""The factor by which a merge's steps may exceed its parent's, once they are beyond that multiple
+of H. Without it, two members could vouch for each other's claims."""
 NORM_HEADROOM = 4.0
 """The limit on a merge's norm moves towards this multiple of its parent's norm."""
 NORM_HEADROOM_FIRST = 64.0
-"""The first merge may hold a single step of the warm-up."""
+"""The same after the first merge, which may hold a single step of the warm-up."""
 NORM_HEADROOM_DENSE = 8.0
 """A dense last merge holds all that sparse ones have left, and gets this multiple of the limit."""
 NORM_FALL, NORM_RISE = 0.8, 2.0
@@ -55,8 +55,7 @@ def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> 
 
 
 def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
-    """Whether the steps can hold the tokens. One more step is allowed, since kept steps are
-    rounded."""
+    """Whether the steps can hold the tokens. Kept steps are rounded, so one more is allowed."""
     return part.tokens <= (part.steps + 1) * config.step_tokens_max
 
 
@@ -74,8 +73,8 @@ def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: boo
 def steps_limit(
     parent: Record | None, parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 ) -> int:
-    """Returns how many steps of all parts together count at most. Where keys cost nothing, only one
-    part may be far beyond H at once: a synchronizer can make up the others."""
+    """Returns the most steps that count of all parts together. In a run that counts by invite only
+    one part may be far beyond H, since a synchronizer can make up the others."""
     grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
     usual = len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped)
     if config.by_invite:
@@ -104,7 +103,7 @@ def norm_limit_after(
     is_final: bool = True,
     config: NodeConfig | None = None,
 ) -> float:
-    """The limit of a merge of this density. A dense last one does not pass its headroom on."""
+    """Returns the norm limit of the next merge. A dense last one does not pass its headroom on."""
     if parent is None:
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
@@ -116,7 +115,7 @@ def norm_limit_after(
 
 
 def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
-    """Says what makes the record false on its face. Signatures are checked only with a `signer`."""
+    """Returns why the record is invalid in itself, or None. Signatures need a `signer`."""
     parts = record.contributors
     if len({part.peer for part in record.signers}) < len(record.signers):
         return "it lists a contributor twice"
@@ -152,7 +151,7 @@ def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 
 
 def _planned_steps(num_parts: int, config: NodeConfig) -> int:
-    """The steps that count however slow the other members are, where the period is planned. They
+    """Returns the steps that count in a planned period, however slow the other members are. They
     are a small share of the run, so that no false claim ends it at once."""
     if not config.is_thrifty:  # adaptive, from protocol 6 on
         return 0

@@ -14,7 +14,7 @@ class Row:
 
     own: float
     partners: Mapping[PeerId, float]
-    """Weights above zero, in the order of the peers' names."""
+    """The partners' weights, all above zero, sorted by peer."""
 
     def without(self, failed: Collection[PeerId]) -> "Row":
         """Adds the weight of each failed exchange to our own."""
@@ -43,9 +43,9 @@ class GossipPlan:
     mix2_fragments: frozenset[int] | None = None
     """The fragments that have tensors for Mix2; None means all."""
     sizes: MixSizes | None = None
-    """If this is set, rounds follow the links and step times, and the run ends with a last mix."""
+    """The sizes of the transfers, if rounds follow the links and the run ends with a last mix."""
 
     def blocks(self, fragment: int) -> Topology | None:
-        """The blocking mix of the fragment, if it has one."""
+        """Returns the fragment's blocking mix, if it has one."""
         has = self.mix2_fragments is None or fragment in self.mix2_fragments
         return self.mix2 if has else None

@@ -11,16 +11,16 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import UserError
 
 NAME_LENGTH_MAX = 32
-"""This fits a table in a terminal and on a phone."""
+"""The longest name, which fits a table in a terminal and on a phone."""
 
 PUNCTUATION = " -_.'\u2019#+&@"
-"""There are no brackets or commas, which set a name apart from what is said about its node."""
+"""The signs allowed in a name. Brackets and commas are not, since they set a name apart."""
 
 MARKS_IN_A_ROW_MAX = 3
-"""Scripts such as Burmese need a few. More would pile up over the lines around the name."""
+"""The most accents on a letter. Burmese needs a few, and more would cover the lines around."""
 
 _BLANK_LETTERS = "\u115f\u1160\u3164\uffa0\u034f\u17b4\u17b5"
-"""Unicode counts these as letters or marks, but they show nothing."""
+"""Characters that Unicode counts as letters or marks, although they show nothing."""
 
 
 def checked_name(text: str) -> str:

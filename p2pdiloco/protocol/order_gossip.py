@@ -24,6 +24,7 @@ def take(node: CoreState, orders: Iterable[Order]) -> None:
 
 
 def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
+    """Sends a peer the orders that its heartbeat shows it to lack."""
     log, (length, checksum) = node.orders, message.orders or (0, 0)
     if log is None or length > len(log.orders) or checksum == log.checksum or not log.orders:
         return
@@ -35,8 +36,8 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Drops revoked members. Those of a revoked invite fall silent instead, since the shell refuses
-    their messages."""
+    """Drops revoked keys from the view. Those of a revoked invite time out, as the shell refuses
+    them."""
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 

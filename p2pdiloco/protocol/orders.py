@@ -18,12 +18,12 @@ from p2pdiloco.protocol.ids import Count, Digest, PeerId, PeerText
 
 ORDERS_MAX = 4096
 ORDER_BYTES_MAX = 60 * 1024
-"""The largest order fits one message."""
+"""The largest order, which fits one message."""
 KEPT_MAX = 4096
 REVOKED_MAX = 64
-"""Members, or invites, that one order names."""
+"""The most members, or invites, that one order names."""
 TARGETS_MAX = 400
-"""As many as a run has fragments at most."""
+"""The most fragments of a run."""
 
 _DOMAIN = b"p2pdiloco order\0"
 _FINGERPRINT_BYTES = 10
@@ -46,20 +46,19 @@ class Revocation:
         tuple[Annotated[bytes, Field(max_length=_FINGERPRINT_BYTES)], ...],
         Field(max_length=KEPT_MAX),
     ] = ()
-    """See `fingerprint`."""
+    """The `fingerprint` of each member that stays."""
     kind: Literal["revoke"] = "revoke"
 
 
 @dataclass(frozen=True, slots=True)
 class Amendment:
-    """All settings that differ from the spec, including earlier amendments. None is the spec's
-    value."""
+    """All settings that differ from the spec, earlier amendments included. None is the spec's."""
 
     inner_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     muon_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     outer_learning_rate: Annotated[float, Field(gt=0, le=10)] | None = None
     end_tokens: Count | None = None
-    """With 0 the run has no end."""
+    """The run's new length; 0 is no end."""
     from_version: Count = 0
     """Merges before this version keep the earlier learning rates."""
     kind: Literal["amend"] = "amend"
@@ -149,8 +148,7 @@ def targets_of(order: Order | None) -> tuple[Target, ...]:
 
 
 def applies_to(order: Order, version: int, epoch: int) -> bool:
-    """Whether an amendment's rates may make this version. A later rollback does not put them off,
-    although it lowers the versions."""
+    """Whether an amendment applies to this version. After a later rollback it does to all."""
     return amendment_of(order).from_version <= version or order.number < epoch
 
 
@@ -162,7 +160,7 @@ class OrderLog:
         self.checksum = 0
         self.has_start = self.has_finish = False
         self.rollback: Order | None = None
-        """The newest one."""
+        """The newest order to go back."""
         self._run_id, self._owner, self._verify = run_id, owner, verify
         self._known: set[Order] = set()
         self._amendments: list[Order] = []

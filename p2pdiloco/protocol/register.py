@@ -48,7 +48,7 @@ class PendingCatchUp:
 
     @property
     def is_news(self) -> bool:
-        """Whether it is about the next merge alone."""
+        """Whether it only applies the next merge."""
         return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
 
 
@@ -64,12 +64,11 @@ class Revert:
 
 @dataclass(slots=True)
 class FragmentProgress(Generic[RoundT]):
-    """`chain` is None while we hold no state; `installed` is the version that the learner trains
-    on, if any, `handed` the digest of the newest one given to it.
+    """A node's progress on one fragment. `chain` is None while it holds no state.
 
-    `steps` are inner steps since the learner received `installed`. `fence` is the highest (term,
-    attempt) seen. `asked` was asked for its records after version `asked_after` at
-    `asked_at`.
+    The learner has made `steps` on version `installed`, and was last given the head with the digest
+    `handed`. `fence` is the highest (term, attempt) seen. `asked` is the peer whose records after
+    `asked_after` we have awaited since `asked_at`, and `pursuit` the catch-up under way.
     """
 
     index: int
@@ -97,14 +96,14 @@ class FragmentProgress(Generic[RoundT]):
     mended_at: float | None = None
     """When it was last replaced after that."""
     doubted: str | None = None
-    """Digest of that record. If a state from others leads elsewhere too, the record is wrong."""
+    """The digest of that record. If another's state misses it too, the record is wrong."""
     disbelieved: str | None = None
-    """Digest of a record found wrong: it is followed no more."""
+    """The digest of a record that was found wrong, and is no longer followed."""
     due_since: float | None = None
     median_done: tuple[int, float] = (-1, 0.0)
     """The version on which the median learner was last seen to be done with its share, and when."""
     asks_for_time: bool = False
-    """Whether a sync of it would disturb what shares this machine just now."""
+    """Whether a merge of this fragment would now disturb the machine's other work."""
     installed_at: float = 0.0
     loss_then: float | None = None
     """The learner's loss when it received `installed`."""
@@ -135,7 +134,7 @@ class FragmentProgress(Generic[RoundT]):
         return weight > self.chain.weight or (self.distrusted and weight == self.chain.weight)
 
     def gains_from_head(self, head: Head) -> bool:
-        """The same for what a heartbeat announces, which is most often what we hold."""
+        """Whether it is worth asking for the lineage that a heartbeat announces."""
         chain = self.chain
         if head.version < 0 or chain is None:
             return head.version >= 0
@@ -144,7 +143,7 @@ class FragmentProgress(Generic[RoundT]):
         return self.gains_from(head.weight)
 
     def attempt_in(self, term: int) -> int:
-        """The highest attempt seen in this term."""
+        """Returns the highest attempt seen in this term."""
         return self.fence[1] if self.fence[0] == term else 0
 
     @property

@@ -31,11 +31,11 @@ class Spans:
             self._edges[i:j] = [start][i % 2 :] + [stop][j % 2 :]
 
     def around(self, number: int) -> Span:
-        """The span that has this number, which must be in the set."""
+        """Returns the span that has this number, which must be in the set."""
         return self[bisect_right(self._edges, number) // 2]
 
     def gaps(self, span: Span) -> list[Span]:
-        """The parts of `span` that are not in the set."""
+        """Returns the parts of `span` that are not in the set."""
         start, stop = span
         if start >= stop:
             return []
@@ -70,7 +70,7 @@ def joined(spans: Iterable[Span]) -> list[Span]:
 
 
 def sliced(spans: Iterable[Span], first: int, last: int) -> list[Span]:
-    """The slice [first:last] of the sequence of numbers. A negative bound counts as 0."""
+    """Returns the slice [first:last] of the sequence of numbers. A negative bound counts as 0."""
     result = []
     for start, stop in spans:
         if (low := start + max(first, 0)) < (high := min(stop, start + last)):
@@ -89,7 +89,7 @@ def unpacked(data: bytes) -> tuple[Span, ...]:
 
 
 def flattened(spans: Iterable[Span]) -> tuple[int, ...]:
-    """Start and length of each span, which pack into few bytes."""
+    """Returns the start and length of each span, which pack into few bytes."""
     return tuple(number for start, stop in spans for number in (start, stop - start))
 
 

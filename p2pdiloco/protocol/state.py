@@ -37,14 +37,13 @@ from p2pdiloco.protocol.wire import (
 )
 
 ROUNDS_KEPT = 20
-"""Ended rounds that the page shows."""
+"""The number of ended rounds that the page shows."""
 STRIKE_S = 30.0
 """A peer that sent invalid data is ignored for this long, doubled with each further strike."""
 STRIKE_MAX_S = 3600.0
 RETRY_S = 0.5
-"""A peer that did not give what it announced is not asked again for this long, doubled with each
-failure in a row up to `RETRY_MAX_S`; a fragment waits as long after a failed catch-up.
-"""
+"""The pause before a peer that has failed to serve is asked again, or a failed catch-up is retried.
+It doubles with each failure in a row, up to `RETRY_MAX_S`."""
 RETRY_MAX_S = 15.0
 IDLE_S = 60.0
 """A synchronizer that timed out is skipped at once for this long, doubled each time, so that an
@@ -55,12 +54,13 @@ ASIDE_S = 600.0
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
 REFUSALS_KEPT = 64
-"""Reasons may contain peers' text, so beyond this many the rarest are counted together."""
+"""The most reasons kept, since they may quote peers. The rarest are counted together."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeConfig:
-    """`genesis_digests` identify version 0 of each fragment. `incarnation` grows at each start."""
+    """A node's fixed settings, most of them from the run spec; see `config_from_spec`.
+    `genesis_digests` identify version 0 of each fragment, and `incarnation` grows at each start."""
 
     run_id: str
     me: PeerId
@@ -74,18 +74,17 @@ class NodeConfig:
     pacing_tokens: int = TOKENS_FULL
     contributors_max: int = CONTRIBUTORS_MAX
     gossip: GossipPlan | None = None
-    """If this is set, the node gossips and there is no synchronizer."""
+    """Who mixes with whom, if the run gossips and so has no synchronizer."""
     mixes_below_quorum: bool = False
     """Whether learners gossip while the swarm is too small to merge."""
     blocks: bool = False
     """Whether learners block from snapshot to merge, which waits for all (synchronous DiLoCo)."""
 
     rolls_out: bool = False
-    """Learners make the steps of a share of rollouts and then wait for the merge: so a round is
-    not due before all of them are done, within reason."""
+    """Whether learners train on a share of rollouts and then wait for the merge, as in rl."""
     protocol_version: int = PROTOCOL_VERSION
     adaptive: Payloads | None = None
-    """If this is set, rounds follow the links and step times, and `times` are minimums."""
+    """The payloads' sizes, if rounds follow the links and step times. `times` are then minimums."""
     keep_in_flight: float = 0.0
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
@@ -95,11 +94,11 @@ class NodeConfig:
     has_held_out: bool = True
     """Whether there is a loss to check lone work by."""
     shares_data: bool = True
-    """Otherwise each member has its own, and scores the model on that."""
+    """Whether all members have the same data. Otherwise each scores the model on its own."""
     owner: str = ""
     """The owner's public key, in hex."""
     deck: Deck | None = None
-    """If this is set, the training data is dealt out."""
+    """The order of the training data, if that is dealt out."""
     step_tokens_max: int = TOKENS_MAX
     """The most tokens that the spec allows an inner step to have."""
     wait_for: int = 0
@@ -113,7 +112,7 @@ class NodeConfig:
     """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
     wants_credit: bool = False
     credential: Credential | None = None
-    """This node's own. A run that counts by invite needs it."""
+    """This node's credential, which a run that counts by invite needs."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
 
@@ -127,7 +126,7 @@ class NodeConfig:
 
     @property
     def is_thrifty(self) -> bool:
-        """Whether nodes measure their uplinks, and all of them know how to spare a slow one."""
+        """Whether all nodes measure their uplinks, and send less on slow ones."""
         return self.adaptive is not None and self.protocol_version >= THRIFTY_PROTOCOL_VERSION
 
 
@@ -218,7 +217,7 @@ class CoreState:
     clock_offset_s: float = 0.0
     """The wall clock's seconds since 1970, less `now`."""
     plan: RoundPlan | None = None
-    """In an adaptive run, from the first step of any learner on."""
+    """The period and density of an adaptive run, from the first step of any learner on."""
     stepped_at: float = float("-inf")
     stands_still: bool = False
     active_at: float = 0.0
@@ -231,7 +230,7 @@ class CoreState:
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     orders: OrderLog | None = None
-    """None in a run that takes no orders."""
+    """The owner's orders; None in a run that takes none."""
     evidence: Evidence = field(default_factory=Evidence)
     faulty: dict[PeerId, Accusation] = field(default_factory=dict)
     """The members that are taken to be faulty, which may include this node. Every key of a named
@@ -300,7 +299,7 @@ class CoreState:
         return self.awaits_start or self.is_ending
 
     def credential_of(self, peer: PeerId) -> Credential | None:
-        """None for a peer that has shown none, and in a run that does not count by invite."""
+        """Returns the peer's credential, if it has shown one in a run that counts by invite."""
         if peer == self.me and self.config.by_invite:
             return self.config.credential
         return self.credentials.get(peer)
@@ -343,7 +342,7 @@ class CoreState:
         return order.number if (order := self.rollback) else 0
 
     def obeys(self, fragment: int, head: Head) -> bool:
-        """Whether a lineage with this head may be followed under that order."""
+        """Whether a lineage with this head may be followed under the owner's newest rollback."""
         if (order := self.rollback) is None:
             return not head.epoch
         return head.epoch == order.number or head.digest == targets_of(order)[fragment].digest
@@ -374,7 +373,7 @@ class CoreState:
         self.do(Note(text))
 
     def refuse(self, reason: str, peer: PeerId | None = None) -> None:
-        """Counts a refusal. If `peer` is given, it gets a strike and is ignored for a while."""
+        """Counts a refusal, and bans `peer` for a while if one is given."""
         reason = sentence(reason)
         if reason not in self.refusals and len(self.refusals) >= REFUSALS_KEPT:
             rarest = min(
@@ -385,7 +384,7 @@ class CoreState:
         self.refusals[reason] += 1
         if peer and self.strikes.over(peer, self.now):
             pause_s = self.strikes.begin(peer, self.now)
-            self.note(f"{short_id(peer)} is left alone for {pause_s:.0f} s: {reason}")
+            self.note(f"{short_id(peer)} is banned for {pause_s:.0f} s: {reason}")
 
     def check_fragment(self, fragment: int) -> None:
         """Raises PeerError for an index that the run does not have."""
@@ -393,7 +392,7 @@ class CoreState:
             raise PeerError(f"fragment {fragment}; the run has {len(self.registers)}")
 
     def cooled_down(self, peer: PeerId) -> bool:
-        """Whether the peer has no strike in force, and is not named as faulty."""
+        """Whether the peer is neither banned nor named as faulty."""
         return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
@@ -439,7 +438,7 @@ class CoreState:
 
     @property
     def num_learners(self) -> int:
-        """This node, and the others that train or may soon. This scans the whole view."""
+        """The number of nodes that train or may soon, with this one. This scans the whole view."""
         donors = self.config.genesis_donors
         return 1 + sum(
             m.alive(self.now) and not m.heartbeat.is_observer
@@ -469,11 +468,12 @@ class CoreState:
         return 0.0
 
     def attempt(self, register: FragmentProgress) -> int:
-        """The attempt that heartbeats report; only a strategy with elections has several."""
+        """Returns the attempt that heartbeats report; only a strategy with elections has
+        several."""
         return 0
 
     def share_to_keep(self, register: FragmentProgress) -> float:
-        """How much of its unmerged work the learner keeps when it receives the register's head."""
+        """Returns the share of its unmerged work that the learner keeps when it gets the head."""
         return 0.0
 
     def local_steps(self, register: FragmentProgress) -> int:

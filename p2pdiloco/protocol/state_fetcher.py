@@ -17,8 +17,8 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
 CATCH_UPS_MAX = 4
-"""This bounds concurrent requests and catch-ups, and so a joiner's memory and downlink. In an
-adaptive run, it bounds those for whole states and those for merges separately."""
+"""The most concurrent requests and catch-ups, which bounds a joiner's memory and downlink. An
+adaptive run allows this many for whole states, and as many for merges."""
 REPLAY_TRIES = 3
 """In an adaptive run, a replay fails this often in a row before a snapshot is fetched instead,
 which weighs as much as sixty sparse merges."""
@@ -36,7 +36,7 @@ class StateFetcher:
         node = self.node
         for register in node.registers:
             if register.asked and node.now > register.asked_at + ANSWER_S + node.membership.lag_s:
-                self.back_off(register, register.asked, "no answer to a question for records")
+                self.back_off(register, register.asked, "the request for records timed out")
             if register.newest_seen != register.version:
                 newer = (head.version for head in node.better_heads(register))
                 register.newest_seen = max(newer, default=register.version)
@@ -44,6 +44,8 @@ class StateFetcher:
                 self.ask(register, node.me)
 
     def ask(self, register: FragmentProgress, peer: PeerId) -> None:
+        """Requests the peer's records, unless the fragment is busy or one of the two is in
+        backoff."""
         node = self.node
         if register.busy or self._is_full(register) or node.now < register.retry_at or node.gone:
             return
@@ -61,11 +63,11 @@ class StateFetcher:
         return self.node.config.adaptive is not None
 
     def _is_full(self, register: FragmentProgress | None = None) -> bool:
-        """Whether there is no room for what the register needs, or without one for a merge. What is
-        skipped is announced again by later heartbeats.
+        """Whether the limit on concurrent downloads is reached, for the kind that the register
+        needs, or without one for merges. Later heartbeats announce again what is skipped.
 
-        A state may take minutes. If states took all the room, the fragments that are held would
-        drop out of the donors' logs meanwhile and need a state again.
+        States and merges are limited separately. A state may take minutes, in which the fragments
+        that we hold would drop out of the donors' logs.
         """
         busy = [r for r in self.node.registers if r.busy]
         if self._favours_merges and len(busy) < 2 * CATCH_UPS_MAX:

@@ -15,7 +15,7 @@ DECAY_LEVELS = 256
 
 
 def decay_at(tokens: float, end_tokens: int | None) -> float:
-    """The factor on the peak rates. It stays above zero, so that a last step changes something."""
+    """Returns the factor on the peak rates. It stays above zero, so that a last step counts."""
     left = (1 - tokens / end_tokens) / DECAY_SHARE if end_tokens else 1.0
     return max(1, math.ceil(DECAY_LEVELS * min(1.0, left))) / DECAY_LEVELS
 

@@ -27,14 +27,14 @@ SUSPECT_AT = 1.0
 EVIDENCE_MAX = 2.0
 TRACKED_MAX = 1024
 SUSPICIONS_MAX = 16
-"""A heartbeat carries this many."""
+"""The most suspicions in a heartbeat."""
 ACCUSERS_MIN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One observation of a member. `evidence` speaks for the fault if positive, and against it if
-    negative."""
+    """One observation of a member. Positive `evidence` speaks for the fault, negative against
+    it."""
 
     peer: PeerId
     fault: Fault
@@ -49,8 +49,7 @@ class Suspicion(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """The reason why a member counts as faulty. `proof` is the digest of a false merge record that
-    it has signed."""
+    """Why a member counts as faulty. `proof` is the digest of a false record that it has signed."""
 
     reason: str
     num_accusers: int = 0
@@ -64,7 +63,7 @@ class Evidence:
     _sums: dict[Suspicion, float] = field(default_factory=dict)
     _held: dict[Suspicion, None] = field(default_factory=dict)
     member_of: Callable[[PeerId], PeerId] = lambda peer: peer
-    """Evidence is kept by member, so that a new key does not shake it off."""
+    """Maps a key to its member, so that a new key does not shake off the evidence."""
 
     @property
     def suspicions(self) -> tuple[Suspicion, ...]:

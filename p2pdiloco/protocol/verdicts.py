@@ -17,7 +17,7 @@ third of the swarm in every outage, and for every node that has just started."""
 
 
 def update(node: CoreState) -> None:
-    """Counts the suspicions of the members that were heard last. A proof needs no votes."""
+    """Names and clears members by the suspicions in recent heartbeats. A proof needs no votes."""
     proven = {peer: each for peer, each in node.faulty.items() if peer in node.proofs}
     heard = node.membership.recent_heartbeats(node.now)
     said = [(m.peer, h.suspicions) for m, h in heard if h.ready and not node.proof_against(m.peer)]
@@ -54,7 +54,7 @@ def _voice_of(node: CoreState, peer: PeerId) -> PeerId:
 def _views(
     node: CoreState, said: Sequence[tuple[PeerId, Sequence[Suspicion]]]
 ) -> list[Sequence[Suspicion]]:
-    """An invite suspects the others that any of its keys suspects."""
+    """Returns each voter's suspicions. An invite suspects whomever any of its keys suspects."""
     if not node.has_several_invites:
         return [suspicions for _, suspicions in said]
     views: dict[PeerId, list[Suspicion]] = {}
@@ -91,6 +91,7 @@ def _num_voters(node: CoreState) -> int:
 
 
 def name(node: CoreState, peer: PeerId, accusation: Accusation) -> None:
+    """Marks a member as faulty, and logs that if it is news."""
     before = node.faulty.get(peer)
     if before is None or before.proof != accusation.proof:
         who = "this node" if peer == node.me else short_id(peer)

@@ -30,8 +30,7 @@ from p2pdiloco.protocol.orders import Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
-"""The version that a run asks for unless it uses something newer. A node speaks the version of its
-run."""
+"""The version of a run that uses nothing newer. A node speaks the version of its run."""
 PROTOCOL_VERSION_MAX = 8
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
@@ -41,11 +40,12 @@ version 8 has a common start, a trend in the outer step, and the rules of 0.4.""
 THRIFTY_PROTOCOL_VERSION = 6
 """From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024
-"""A heartbeat of a run with `FRAGMENTS_MAX` fragments and `SIGHTINGS_MAX` sightings fits."""
+"""The largest message. A heartbeat with `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings
+fits."""
 SIGHTINGS_MAX = 64
 """With this many sightings per heartbeat, each of 1,000 members is named within seconds."""
 FRAGMENTS_MAX = 400
-"""Their heads and counters must fit into a heartbeat."""
+"""The most fragments of a run, whose heads and counters must fit into a heartbeat."""
 HELD_MAX = 4096
 """Turns that one report may list: more trajectories than a step has on any one worker."""
 NAME_CHARS_MAX = 64
@@ -55,15 +55,13 @@ PROOFS_MAX = 32
 TALLIES_MAX = 32
 """A heartbeat of a run that gossips carries the token counts of this many members."""
 READING_SPANS_MAX = 3
-"""The most spans of each kind in a `Reading`. For most of an epoch there is one, of about six
-bytes."""
+"""The most spans of each kind in a `Reading`. Most of the time there is one, of six bytes."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 
 
 class Head(NamedTuple):
-    """The newest version of a fragment that a node holds; version -1 while it holds none. Without
-    names of fields on the wire, since every heartbeat has one for each fragment.
-    """
+    """The newest version of a fragment that a node holds, or -1. It is a bare tuple on the wire,
+    since every heartbeat has one for each fragment."""
 
     version: Annotated[int, Field(ge=-1, lt=2**53)]
     digest: Digest
@@ -79,7 +77,7 @@ class Head(NamedTuple):
 
 NO_HEAD = Head(-1, "0" * 64, 0)
 _ShortHead = Annotated[Head, PlainSerializer(lambda head: head[: 5 if any(head[3:]) else 3])]
-"""Only runs that count by invite know the last two fields."""
+"""A head without its last two fields where they are 0, as protocols before 7 expect."""
 
 
 def head_of(chain: Chain | None) -> Head:
@@ -166,7 +164,7 @@ class Heartbeat:
     """A sample of the members' token counts; see `Tally`."""
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """Scripts with the same tag have begun with the same batches. Earlier releases ignore it."""
+    """A digest of an attached script's first batches. Earlier releases ignore it."""
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is checking lone work. Its heads are those that it has checked."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
@@ -174,7 +172,7 @@ class Heartbeat:
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """While it does: whether its learner could take the first step."""
+    """Whether a sender that waits for the start could take its first step."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has refused lone work since it last saw a witness."""
 
@@ -226,7 +224,7 @@ class ContributionReady:
     step_s: Seconds
     kind: Literal["contribution_ready"] = "contribution_ready"
     group: Annotated[GroupRecord | None, OMITTED_IF_EMPTY] = None
-    """An aggregator reports the merge of its group, with the sums of the counters."""
+    """The group of an aggregator, whose counters are then the group's sums."""
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
 
 
@@ -239,12 +237,12 @@ class RoundDeclined:
     attempt: Count = 0
     kind: Literal["round_declined"] = "round_declined"
     witness: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
-    """In a run that counts by invite, a slow member attests the round all the same."""
+    """A slow member's signature as a witness, in a run that counts by invite."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A merge record, on its way to everybody."""
+    """Announces a merge record."""
 
     record: Record
     kind: Literal["committed"] = "committed"
@@ -282,12 +280,8 @@ have both, and counts the exchange. void: it does not count the exchange."""
 
 
 class Link(NamedTuple):
-    """The state of an exchange of vectors with the receiver, seen from the sender. It is a bare
-    tuple on the wire.
-
-    `weight` is what the sender's row of the mixing matrix gives the receiver; the smaller of both
-    counts. `stage` is how far it got.
-    """
+    """The state of an exchange of vectors with the receiver, as a bare tuple. `weight` is the
+    receiver's in the sender's row of the mixing matrix; the smaller of both ends' counts."""
 
     fragment: FragmentIndex
     round: Annotated[int, Field(ge=0, lt=2**53)]

@@ -31,15 +31,15 @@ from p2pdiloco.protocol.merge_limits import attest, is_attested, subject_of
 from p2pdiloco.protocol.state import NodeConfig
 
 CREDENTIALS_KEPT = 4096
-"""So many need not be verified again, which is more than a full view has."""
+"""The size of the cache of verified credentials, which exceeds a full view."""
 NO_PAYLOAD = "0" * 64
 
 _is_signed = lru_cache(maxsize=CREDENTIALS_KEPT)(credentials.is_signed)
 
 
 def tokens_attested_after(parent: Record | None, epoch: int) -> int:
-    """Counts at least one, so that a witnessed merge outweighs a lone one with the same parent. A
-    rollback begins the count anew."""
+    """Returns the witnessed tokens that the next merge's contributors sign. They grow by at least
+    one, so a witnessed merge outweighs a lone sibling. A rollback begins the count anew."""
     if parent is None or parent.epoch != epoch:
         return 1
     return parent.tokens_witnessed + (parent.tokens if parent.witnesses else 1)
@@ -56,7 +56,7 @@ def bystander(peer: PeerId, attestation: Attestation | None = None) -> Contribut
 
 
 def attest_as_bystander(signer: Signer, config: NodeConfig, subject: str) -> Attestation:
-    """The signature is not valid for a contribution."""
+    """Signs a round as a witness, in a form that is not valid for a contribution."""
     part = bystander(config.me)
     return attest(signer, config.run_id, f"bystander/{subject}", part, NO_PAYLOAD, 1)
 
@@ -84,7 +84,7 @@ def credentials_to_show(
     parts: Sequence[Contributor],
     credential_of: Callable[[PeerId], Credential | None],
 ) -> tuple[Credential, ...]:
-    """Returns the fewest that make the record witnessed, after the synchronizer's."""
+    """Returns the synchronizer's credential, and the fewest others that prove two witnesses."""
     own = credential_of(synchronizer)
     assert own, "a node of such a run holds a credential"
     peers = sorted((part.peer for part in parts), key=lambda peer: peer != synchronizer)

@@ -1,10 +1,5 @@
-"""Strategies that combine learners.
+"""Strategies that combine learners. `node.strategy_of` picks one. Read first:
 
-`base.Strategy` is the interface, and `node.strategy_of` picks one.
-
-base       The strategy interface: events and messages in, deadline and actions out.
-gossip/    Mixing with partners, without a synchronizer.
-hybrid     Quorum merges, with gossip while the swarm is below its quorum.
-quorum/    Quorum merges by a rotating synchronizer.
-settings   Derives the core's settings for rounds from a run's spec.
+base     The interface: events and messages in, deadline and actions out.
+quorum/  The default: quorum merges by a rotating synchronizer.
 """

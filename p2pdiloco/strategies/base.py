@@ -50,15 +50,15 @@ class Strategy(ABC):
 
     @abstractmethod
     def subscribers(self) -> Sequence[PeerId]:
-        """The peers that need the next heartbeat."""
+        """Returns the peers that need the next heartbeat."""
 
     @abstractmethod
     def describe(self, peers: str, activity: str) -> str:
-        """The status sentence, from phrases such as "2 other nodes" and "learns"."""
+        """Returns the status sentence, from phrases such as "2 other nodes" and "learns"."""
 
     @abstractmethod
     def describe_alone(self) -> str:
-        """A phrase for what happens while no peer can be reached."""
+        """Returns a phrase for what happens while no peer can be reached."""
 
     @property
     def is_busy(self) -> bool:
@@ -97,10 +97,10 @@ class Strategy(ABC):
         return ()
 
     def ledger_restored(self) -> None:  # noqa: B027
-        """May correct the ledger that was loaded from disk."""
+        """Corrects the ledger after it was loaded from disk."""
 
     def before_event(self) -> None:  # noqa: B027
-        """May refresh what is cached."""
+        """Refreshes caches before an event."""
 
     def after_event(self, event: events.Event) -> None:  # noqa: B027
-        """May refresh what the event made stale, before a heartbeat depends on it."""
+        """Refreshes what the event made stale, before a heartbeat depends on it."""

@@ -125,7 +125,7 @@ def test_a_peer_that_goes_on_being_wrong_is_noted_once() -> None:
         script.now += 1.0
         script.hear(D, make_heartbeat(sequence, run_id="other"))
     assert script.node.state.refusals.total() == 29
-    assert len([note for note in script.notes if "is left alone" in note]) == 1
+    assert len([note for note in script.notes if "is banned" in note]) == 1
 
 
 def test_a_message_of_a_fragment_that_is_not_there_is_refused() -> None:

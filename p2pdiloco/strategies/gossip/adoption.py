@@ -16,7 +16,7 @@ from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
 FOLLOW_ROUNDS = 32
-"""An observer lags by up to so many rounds. Its copies then add a quarter of one member's Mix1."""
+"""The rounds by which an observer may lag. Its copies then add a quarter of one member's Mix1."""
 SPARSE_FOLLOW_ROUNDS = 256
 """The lag for adaptive rounds with sparse differences, which are smaller and more frequent."""
 

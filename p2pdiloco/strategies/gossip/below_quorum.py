@@ -29,8 +29,8 @@ from p2pdiloco.strategies.gossip.topology import PAIRS
 LOST_S = 10.0
 """Gossip starts after this long without a quorum, which outlasts a member's restart."""
 ROUNDS_LEAP_MAX = 2**20
-"""A restarted node counts rounds from 0, so it must accept large jumps. A swarm would take months
-to count this far, and larger jumps could exhaust the number range."""
+"""The largest jump in rounds that is accepted. A restarted node counts from 0, but a swarm would
+take months to count this far, and larger jumps could exhaust the number range."""
 
 
 class BlendStage(Enum):
@@ -132,7 +132,7 @@ class BelowQuorum:
     def mixing(self, sender: PeerId, message: Mixing) -> None:
         """Takes a partner's message. Raises PeerError for parts that only pure gossip has."""
         if any(told.part != "local" for told in message.links):
-            raise PeerError("it speaks of rounds of gossip, this run has synchronizers")
+            raise PeerError("it sent a round of gossip, but this run has synchronizers")
         answers = [link for told in message.links for link in self._link(sender, told)]
         if answers:
             self.node.send(sender, Mixing(tuple(answers)))
@@ -236,14 +236,13 @@ class BelowQuorum:
             self.mixed += 1
 
     def _lost(self, event: events.ValuesLost) -> None:
-        """Handles values that were not taken or blended: the learner died, or has another
-        version."""
+        """Ends a round whose values were lost: the learner died, or has another version."""
         round_ = self.rounds[event.fragment]
         if round_ and round_.links.mix.round == event.round:
             self.rounds[event.fragment] = None
 
     def installed(self, fragment: int) -> None:
-        """The learner received a state: what it had is gone."""
+        """Forgets the fragment's round, since the learner has received a new state."""
         self.rounds[fragment], self._mixed_at[fragment] = None, 0
 
     def learner_stopped(self) -> None:

@@ -21,10 +21,10 @@ class Factors:
 
 
 DILOCO = Factors(None, everybody)
-"""The limit: everything blocks, all workers agree."""
+"""Plain DiLoCo: everything blocks, and all workers agree."""
 GLOBAL_M1 = Factors(everybody, None)
 """The instance in which nothing blocks."""
 GLOBAL_M1_LOCAL_M2 = Factors(everybody, PAIRS)
 """Only a small group blocks; the size of the paper's groups is not known to us."""
 PAIRWISE = Factors(PAIRS, None)
-"""Nothing blocks, and each round costs one partner's parameters, whatever the swarm's size."""
+"""Mixing in pairs: nothing blocks, and a round costs the same in a swarm of any size."""

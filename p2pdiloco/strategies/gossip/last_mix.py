@@ -52,8 +52,7 @@ class LastMix:
         return bool(self.averaging) or any(swap.is_open for swap in self._swaps or ())
 
     def begin(self) -> None:
-        """Starts the last mix, unless the node has ended before, or its state is stale or
-        missing."""
+        """Starts the last mix, unless the node has ended before, or has no valid, current state."""
         node, self._swaps = self.node, []
         is_settled = node.is_confirmed or node.sealed_by or node.stands_still
         if is_settled or not node.ready or not all(map(has_valid_state, node.registers)):
@@ -66,8 +65,8 @@ class LastMix:
         self._repeat()
 
     def abandon(self) -> None:
-        """Abandons the last mix, since the run goes on. A mean that is being computed still
-        replaces our state."""
+        """Abandons the last mix, since the run goes on. A mean under way still replaces our
+        state."""
         self._swaps = None
 
     def heard(self, sender: PeerId, told: Link) -> None:
@@ -82,7 +81,7 @@ class LastMix:
                 node.send(sender, Mixing((told._replace(stage="void"),)))
             return
         if not node.cooled_down(sender) or told.round > swap.round + LEAP_MAX:
-            swap.links.give_up(sender, "it is left alone for something wrong")
+            swap.links.give_up(sender, "it is banned for invalid data")
         swap.rounds.setdefault(sender, told.round)
         if swap.links.heard(sender, told):
             self._tell(swap, sender)

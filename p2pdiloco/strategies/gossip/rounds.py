@@ -112,7 +112,7 @@ class Gossiper:
 
     @property
     def partners(self) -> list[PeerId]:
-        """Whom we exchange starts with at the moment."""
+        """The peers with which we are exchanging starts."""
         open_rounds = [round_ for round_ in self.rounds if round_]
         return sorted({peer for round_ in open_rounds for peer in round_.starts.partners})
 
@@ -144,12 +144,13 @@ class Gossiper:
     # ---------------------------------------------------------------- what partners say
 
     def mixing(self, sender: PeerId, message: Mixing) -> None:
-        """Raises PeerError for a fragment that the run does not have."""
+        """Answers a partner's report. Raises PeerError for a fragment that the run does not
+        have."""
         answers = [link for told in message.links for link in self._link(sender, told)]
         self._tell(sender, answers)
 
     def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
-        """What to answer, if anything."""
+        """Updates one exchange from the partner's report, and returns any answer."""
         self.node.check_fragment(told.fragment)
         round_, before = self.rounds[told.fragment], self._before[told.fragment]
         if round_ is None or told.round > round_.round:
@@ -157,7 +158,7 @@ class Gossiper:
         links = round_.links(told.part) if told.round == round_.round else None
         if not self.node.cooled_down(sender):  # it must not wait for us
             if links and sender in links.partners:
-                links.give_up(sender, "it is left alone for something wrong")
+                links.give_up(sender, "it is banned for invalid data")
             return [] if told.stage == "void" else [told._replace(stage="void")]
         if links and sender in links.partners:
             answer = links.heard(sender, told)
@@ -226,7 +227,7 @@ class Gossiper:
     # ---------------------------------------------------------------- rounds
 
     def poll(self, beats: bool) -> None:
-        """Called after every event."""
+        """Advances every fragment's round. Call it after every event."""
         for register in self.node.registers:
             if has_valid_state(register):
                 self._advance(register, beats)
@@ -280,10 +281,9 @@ class Gossiper:
         return topology(node.me, [node.me, *members], round_number, self.plan.seed)
 
     def _is_due(self, register: FragmentProgress, round_: GossipRound) -> bool:
-        """Whether the median learner that steps has done its part of the round, or most of the
-        others are in a later one. If half of them are, which may be a single one that claims it, we
-        do half of our part first.
-        """
+        """Whether the median learner has done its part of the round, or most others are in a later
+        one. If just half of them are, which may be one false claim, we do half of our part
+        first."""
         node, p = self.node, register.index
         mine, due = node.local_steps(register), node.window(register).opens
         if not mine or node.settling or node.stands_still or not node.learner_alive:
@@ -376,7 +376,7 @@ class Gossiper:
 
     @staticmethod
     def _limit(round_: GossipRound, peer: PeerId) -> float:
-        """Until when this partner is waited for, once there is a quorum."""
+        """Returns until when this partner is waited for, once there is a quorum."""
         assert round_.outers and round_.grace_until is not None
         return round_.grace_until + (LAST_WORD_S if round_.outers.has(peer) else 0.0)
 
@@ -430,7 +430,7 @@ class Gossiper:
         )
 
     def _next_version(self, register: FragmentProgress) -> int:
-        """The next round, or that of the median member if we are behind."""
+        """Returns the next round, or that of the median member if we are behind."""
         node, p = self.node, register.index
         ready = node.membership.ready(node.now)
         heads = [h.heads[p].version for m, h in ready if node.cooled_down(m.peer)]
@@ -440,7 +440,7 @@ class Gossiper:
     # ---------------------------------------------------------------- how rounds end
 
     def installed(self, event: events.FragmentInstalled) -> None:
-        """The learner went on with the next round, or received a state anew."""
+        """Books the learner's tokens when it begins the next round, or receives a state anew."""
         node, register = self.node, self.node.registers[event.fragment]
         pending = node.ledger.pending[register.index]
         assert event.tokens == pending, f"the learner counted {event.tokens} tokens, we {pending}"
@@ -457,9 +457,8 @@ class Gossiper:
         register.installed, register.steps = event.version, 0
 
     def _share(self, round_: GossipRound) -> None:
-        """Tokens are merged once a partner has them: those of earlier rounds with our start, those
-        of this one with our outer gradient.
-        """
+        """Counts as merged the tokens that a partner now has: those of earlier rounds with our
+        start, and those of this one with our outer gradient."""
         p, ledger = round_.starts.mix.fragment, self.node.ledger
         if round_.outers and round_.outers.whole().partners:
             ledger.share(p, round_.next_version)
@@ -487,13 +486,13 @@ class Gossiper:
         hand_over(node, register)
 
     def learner_stopped(self) -> None:
-        """The outer gradients are gone; a round that it has gone on from is finished without it."""
+        """Returns the rounds whose outer gradients died with the learner to training."""
         for round_ in self.rounds:
             if round_ and round_.stage in (GossipStage.CUTTING, GossipStage.MIXING):
                 round_.stage, round_.outers, round_.grace_until = GossipStage.TRAINING, None, None
 
     def _unfinished(self, event: events.RoundUnfinished) -> None:
-        """The learner died, or values went wrong: it trains on from the start of the round."""
+        """Restarts a round from its start, after the learner died or its values were invalid."""
         node, register = self.node, self.node.registers[event.fragment]
         round_ = self.rounds[register.index]
         if not round_ or round_.round != event.round or round_.stage is GossipStage.TRAINING:

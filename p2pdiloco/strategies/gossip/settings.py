@@ -46,8 +46,7 @@ def gossip_autoscales(spec: RunSpec) -> bool:
 
 
 def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
-    """Returns who mixes with whom, if the run gossips: the paper's instances, and some
-    topologies."""
+    """Returns who mixes with whom, if the run gossips."""
     if not spec.sync.gossips:
         return None
     mix1: dict[str, Topology] = {
@@ -86,13 +85,12 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
 
 
 def whole_wire(wire: WireFormat) -> WireFormat:
-    """The codec of whole vectors, given that of differences."""
+    """Returns the codec of whole vectors, given that of differences."""
     return "int8" if QUANTIZERS[wire].is_coarse else wire
 
 
 def last_wire(spec: RunSpec) -> WireFormat:
-    """Returns the codec of the last mix, which rounds the final model: int8 is too coarse for a
-    fine-tuned one."""
+    """Returns the codec of the last mix. int8 is too coarse for a fine-tuned final model."""
     wire = whole_wire(spec.sync.mix_wire)
     return "bf16" if wire == "int8" and spec.model.checkpoint else wire
 
@@ -118,8 +116,8 @@ def partners_return(spec: RunSpec) -> bool:
 
 
 def mix_step(spec: RunSpec) -> float:
-    """The share of the way to its partners' mean that a node goes in Mix1. A whole step overshoots
-    if the copies lag, as sparse ones do, or if the outer rate is high (see `unmixed_scale`)."""
+    """Returns the share of the way to its partners' mean that a node goes in Mix1. A whole step
+    overshoots if the copies lag, as sparse ones do, or if the outer rate is high."""
     if follows_links(spec):
         return SPARSE_MIX_STEP
     sync = spec.sync
@@ -129,7 +127,7 @@ def mix_step(spec: RunSpec) -> float:
 
 
 def unmixed_scale(spec: RunSpec) -> float:
-    """The factor on the outer learning rate for tensors that have no Mix2.
+    """Returns the factor on the outer learning rate for tensors that have no Mix2.
 
     A run with the codec `sparse` has a rate near 1. Without a Mix2 that makes nodes swing around
     each other: Mix1 and the inner steps both undo the same deviation from the partners.
@@ -144,7 +142,7 @@ def mixes_below_quorum(spec: RunSpec) -> bool:
 
 
 def mixing_bytes_per_parameter(spec: RunSpec) -> int:
-    """The memory that exchanged vectors take; 0 in a run that never mixes."""
+    """Returns the memory that exchanged vectors take; 0 in a run that never mixes."""
     if not spec.sync.gossips:
         return COPIES_BYTES_PER_PARAMETER if mixes_below_quorum(spec) else 0
     partners = PARTNERS[spec.sync.mix]
@@ -157,5 +155,5 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
 
 
 def _width_of(wire: WireFormat) -> int:
-    """The bytes of one value, about."""
+    """Returns the approximate bytes of one value."""
     return round(expected_bytes(PIECE_VALUES, wire) / PIECE_VALUES)

@@ -52,7 +52,8 @@ class GossipState(CoreState):
             self.plan = plan_mixes(self.config.times, sizes, measured, num_members)
 
     def _scale(self, heard: Sequence[Heartbeat], num_members: int) -> Scale:
-        """Returns the scaled settings. A run without an end is taken to be half done."""
+        """Returns the swarm's size and the run's length. A run without an end counts as half
+        done."""
         speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
         tokens = self.end_tokens or 2 * self.tokens_trained
         return Scale(
@@ -104,7 +105,7 @@ class GossipStrategy(Strategy):
         return self.state.tally.total // len(self.state.registers)
 
     def share_left(self, tokens: float) -> float:
-        """Takes each of the others to have as many uncounted tokens as this learner."""
+        """Returns our share, taking each other learner to have as many uncounted tokens as ours."""
         state = self.state
         while self._trained and self._trained[0][0] < state.now - self._news_s():
             self._trained.popleft()
@@ -159,7 +160,7 @@ class GossipStrategy(Strategy):
             case Mixing():
                 self._mixing(sender, message)
             case _:
-                raise PeerError(f"it speaks of a {message.kind}, this run gossips")
+                raise PeerError(f"it sent {message.kind}, but this run gossips")
 
     def poll(self, beats: bool) -> None:
         self.state.membership.changed.clear()  # only an election reads it
@@ -201,7 +202,8 @@ class GossipStrategy(Strategy):
         self.gossiper.mixing(sender, Mixing(tuple(links)))
 
     def _poll_last_mix(self, is_over: bool, beats: bool) -> bool:
-        """Returns whether it is under way. `is_over` says that our last round is."""
+        """Advances the last mix, and returns whether it is under way. It begins once our last round
+        `is_over`."""
         if not (last := self.last_mix):
             return False
         if not self.state.is_ending:

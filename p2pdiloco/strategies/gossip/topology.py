@@ -39,13 +39,13 @@ from p2pdiloco.protocol.mixing_plan import ALONE, Row
 
 
 def everybody(me: PeerId, members: Collection[PeerId], _: int, __: str) -> Row:
-    """The exact average of all, by direct exchange."""
+    """Averages all members exactly, by direct exchange."""
     return _shared(me, members)
 
 
 @dataclass(frozen=True, slots=True)
 class Groups:
-    """Random disjoint groups of at most `size`, as equal as possible; anew in each round."""
+    """Averages within random disjoint groups of at most `size`, drawn anew in each round."""
 
     size: int
 
@@ -58,7 +58,7 @@ class Groups:
 
 
 PAIRS = Groups(2)
-"""With an odd number of members one is alone, each time another one."""
+"""Random pairs. Of an odd number of members, another one is alone each time."""
 
 
 def hypercube(me: PeerId, members: Collection[PeerId], round_number: int, seed: str) -> Row:
@@ -82,19 +82,18 @@ def ring(me: PeerId, members: Collection[PeerId], _: int, seed: str) -> Row:
 
 
 def sweep_rounds(num_members: int) -> int:
-    """ceil(log2 M), at least 1: rounds after which hypercube and exponential begin again."""
+    """Returns ceil(log2 M), at least 1: the rounds after which hypercube and exponential repeat."""
     return max(1, (num_members - 1).bit_length())
 
 
 def _shared(me: PeerId, group: Collection[PeerId]) -> Row:
-    """The plain average of a group that I am in."""
+    """Returns the row of the plain average of a group that includes `me`."""
     share = 1 / len(group)
     return Row(share, {peer: share for peer in sorted(group) if peer != me})
 
 
 def _from_both_sides(me: PeerId, order: Sequence[PeerId], hop: int, weight: float) -> Row:
-    """Returns the row with a partner on each side. They may coincide, or in a small swarm be this
-    node."""
+    """Returns the row with a partner on each side. They may coincide, or be this node."""
     place, weights = order.index(me), dict[PeerId, float]()
     for partner in sorted(order[(place + step) % len(order)] for step in (-hop, hop)):
         weights[partner] = weights.get(partner, 0.0) + weight

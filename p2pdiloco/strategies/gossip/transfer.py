@@ -69,7 +69,7 @@ class GossipFetcher(StateFetcher):
         return version <= statistics.median_high(held or [0]) + LEAP_MAX
 
     def state_reached(self, event: events.StateReached) -> None:
-        """A whole state was loaded, of a member, of the owner, or from our own disk."""
+        """Starts from a whole state that was loaded from a peer or from our own disk."""
         node, register = self.node, self.node.registers[event.fragment]
         assert register.pursuit and event.record is None
         own, adopts = register.pursuit.source == node.me, register.pursuit.catch_up.rolls_back

@@ -15,6 +15,7 @@ from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 
 def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> None:
+    """Opens our group's round at the synchronizer's request, or declines."""
     node, round_id = rounds.node, message.round
     if not node.config.adaptive:
         raise PeerError("it opened a group, this run merges in one stage")
@@ -50,6 +51,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
 
 
 def aggregated(node: QuorumState, event: events.GroupMerged) -> None:
+    """Signs the merge of our group, and reports it to the synchronizer."""
     group = node.registers[event.round.fragment].round
     if not group or (group.id, group.stage) != (event.round, RoundStage.MERGING):
         return

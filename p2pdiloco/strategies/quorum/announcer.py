@@ -20,11 +20,11 @@ from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 COPY_SHORT_S = 0.25
-"""A copy that takes less is sent sooner than another member could apply it and pass it on."""
+"""The upload time under which the synchronizer serves all itself, as no relay would be faster."""
 COPIES_AT_ONCE = 4
 """Since the rules of 0.4, more copies than this must be shorter in proportion."""
 COPY_WAIT_MAX_S = 8.0
-"""This bounds the delay that a wrong measurement of an uplink can cause."""
+"""The longest wait between two announcements, in case an uplink was measured wrongly."""
 SPREAD_S = 3.0
 """A spreader has this long to pass a merge on, and the time of three uploads of it: the
 synchronizer's link carries other bodies too."""

@@ -22,26 +22,24 @@ from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 AUDITS_PER_MERGE = 1 / 8
-"""The expected audits of a merge, by all members together. Each makes every contributor upload once
-more."""
+"""The expected audits of a merge by all members together. Each repeats the contributors'
+uploads."""
 AUDITS_PER_ODD_MERGE = 2.0
-"""The expected audits of a merge that is final, stands out, or comes from an untried
-synchronizer."""
+"""The same for a merge that is final, stands out, or comes from an untried synchronizer."""
 AUDITS_PER_UNLIKE_MERGE = 4.0
 """The same for a merge that has far less of the contributions than usual. That is seen without a
 download, so a merge that turns the model round is audited at once."""
 COSINES_KEPT, COSINE_FALL_MIN = 7, 0.05
 """Far less is under half the median of so many earlier cosines, and this much under it."""
 UNTRIED_MEMBERS_MAX = 8
-"""In a larger swarm most synchronizers are untried by most members."""
+"""The largest swarm that audits untried synchronizers more often; in larger ones most are."""
 TOKENS_LEAP = 4
 AUDITS_MAX, DISPUTES_MAX = 2, 4
-"""Audits at once, without and with those that others ask for."""
+"""The most concurrent audits, without and with those that others ask for."""
 WITHHELD, ALONE = 1 / 4, 1 / 12
 """The evidence of one audit that got no input, and of one merge that left everybody out."""
 FADE = 1 / 1000
-"""That evidence fades with each merge, since a member that counts as faulty gets no turn to refute
-it."""
+"""The evidence that fades with each merge, since a named member gets no turn to refute it."""
 REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
 
 
@@ -72,8 +70,8 @@ class Auditor:
     def merge_applied(
         self, register: QuorumRegister, record: Record, is_news: bool, cosine: float | None = None
     ) -> None:
-        """Takes note of another member's merge, and may audit it. One that `is_news` was made
-        while we were there. `cosine` compares it with our contribution."""
+        """Judges another member's merge, and may audit it. `is_news` says that it was made while we
+        were there, and `cosine` compares it with our contribution."""
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
@@ -162,8 +160,9 @@ class Auditor:
         self._on_conviction()
 
     def _least_needed(self) -> PeerId:
-        """The key of the oldest proof, preferably one that names no invite of its own. Otherwise a
-        member could push out the proof against it with the false records of made-up keys."""
+        """Returns the key whose proof to drop: the oldest, preferably one that names no further
+        invite. Otherwise a member could push out its proof with the false records of made-up
+        keys."""
         node, keys = self.node, list(self.node.proofs)
         counts = Counter(map(node.invite_of, keys))
         spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)

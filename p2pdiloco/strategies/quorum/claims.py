@@ -53,7 +53,7 @@ def believed(node: CoreState, ready: Heard, leads: Leads) -> Heard:
 
 
 def lead_of(node: CoreState, member: PeerId) -> Lead:
-    """Compares the best key of the member with the best other, in the merges that it was in."""
+    """Returns the member's lead over the next one, in the recent merges that others have led."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     steps, tokens = Counter[PeerId](), Counter[PeerId]()
     for record in (record for chain in chains for record in chain.records[-RECORDS_READ:]):

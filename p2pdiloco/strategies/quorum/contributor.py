@@ -25,14 +25,14 @@ DISCOUNTED = "merged, but beyond the bounds on what counts"
 NO_NEW_STEP = "the learner has not finished a step since the last merge"
 OLD_FENCE = "an old term or attempt"
 ATTEMPT_LEAP_MAX = 2**24
-"""A restarted node counts attempts from 0, so it must accept large jumps. Timeouts would take years
-to count this far, and larger jumps could exhaust the number range."""
+"""The largest jump in attempts that is accepted. A restarted node counts from 0, but timeouts would
+take years to count this far, and larger jumps could exhaust the number range."""
 
 
 def round_opened(
     node: QuorumState, sender: PeerId, message: RoundOpened
 ) -> ContributionReady | None:
-    """Returns the report at once if the outer gradient for this opening lies ready already."""
+    """Joins or declines a round. Returns our report if that is ready for this opening already."""
     register, round_id = node.registers[message.round.fragment], message.round
     reason = reason_not_to_join(node, register, sender, message)
     if not reason:
@@ -65,7 +65,7 @@ def round_opened(
 
 
 def _time_invitation(node: QuorumState, register: QuorumRegister, message: RoundOpened) -> None:
-    """Times a sync from its last opening, since failed rounds measure an outage."""
+    """Notes when we were invited. A merge is timed from its last opening, to leave out outages."""
     if register.invited_to[0] != message.round.version:
         node.launch_seen_at = node.now
         if node.config.rolls_out and register.installed == register.version:
@@ -78,7 +78,7 @@ def _time_invitation(node: QuorumState, register: QuorumRegister, message: Round
 def reason_not_to_join(
     node: QuorumState, register: QuorumRegister, sender: PeerId, message: RoundOpened
 ) -> str | None:
-    """Checks the round against our lineage and fence. Raises PeerError for an invalid id."""
+    """Returns why our lineage or fence rules out the round. Raises PeerError for an invalid id."""
     round_id, chain = message.round, register.chain
     if round_id.term != election.term_of(round_id.version, node.config.term_merges):
         raise PeerError("it opened a round under a term that its version does not belong to")
@@ -106,7 +106,7 @@ def reason_not_to_join(
 
 def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:
     if not node.cooled_down(sender):
-        return "taken to be faulty" if sender in node.faulty else "cooling down after wrong bytes"
+        return "taken to be faulty" if sender in node.faulty else "banned for invalid data"
     if register.distrusted:
         return "its own state is being replaced"
     is_on_trial = register.index in node.trial.fragments
@@ -142,8 +142,8 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
 def decline(
     node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str, parent: str = ""
 ) -> None:
-    """A slow member whose step is under way witnesses a round on `parent` all the same, and so
-    does one whose share of rollouts was empty."""
+    """Declines the round. A slow learner, or one with an empty share of rollouts, still signs it as
+    a witness if `parent` is our head."""
     register, witness = node.registers[round_id.fragment], None
     is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.stands_still
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
@@ -165,8 +165,7 @@ def decline(
 
 
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
-    """Requests the contribution once the learner holds the round's base, which it receives
-    first."""
+    """Requests our contribution, once the learner holds the round's base."""
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
         resume_for_last_step(node)
@@ -191,7 +190,7 @@ def resume_for_last_step(node: QuorumState) -> None:
 
 
 def prepared(node: QuorumState, event: events.ContributionPrepared) -> ContributionReady | None:
-    """Returns the report for the synchronizer if it still wants one."""
+    """Returns the signed report for the synchronizer, if that still wants one."""
     register = node.registers[event.round.fragment]
     offer = register.offer
     if not offer or offer.round != event.round:
@@ -240,8 +239,8 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
 
 
 def version_reached(node: QuorumState, register: QuorumRegister) -> None:
-    """Ends an offer for the replica's new version, or an earlier one, once the learner receives
-    it."""
+    """Books the replica's new head in the ledger, and frees a contribution that it has
+    overtaken."""
     if register.invited_to[0] == register.version > 0:
         node.add_sync_time(node.now - register.invited_at)
     if register.chain and register.chain.head:

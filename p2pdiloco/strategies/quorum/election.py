@@ -27,7 +27,7 @@ SHARE_MEMBERS = 8
 """There is one more concurrent synchronizer per this many members, to spread the uplink load."""
 
 SCORES_KEPT = 2**15
-"""The cache holds eight terms of a full view, so a membership change costs one new score."""
+"""The size of the cache: eight terms of a full view, so a new member costs one new score."""
 BELOW_ONE = 1.0 - 2.0**-53
 """The largest float of a share; a hash near 2**64 would be rounded to one, which has no score."""
 Groups = dict[PeerId, tuple[PeerId, ...]]
@@ -35,13 +35,12 @@ Groups = dict[PeerId, tuple[PeerId, ...]]
 
 
 def term_of(version: int, term_merges: int) -> int:
-    """The term under which `version` is made."""
+    """Returns the term under which `version` is made."""
     return (version - 1) // term_merges
 
 
 class Turn(NamedTuple):
-    """The subject of an election: an attempt of a term, for one `slot` of concurrent
-    synchronizers."""
+    """What is elected: an attempt of a term, for one `slot` of concurrent synchronizers."""
 
     term: int
     attempt: int
@@ -49,8 +48,7 @@ class Turn(NamedTuple):
 
 
 def slot_of(fragment: int, num_candidates: int) -> int:
-    """Returns a fragment's slot. Fragments are shared out over as many synchronizers as fit the
-    swarm."""
+    """Returns a fragment's slot. A larger swarm has more slots, each with its synchronizer."""
     return fragment % (1 + num_candidates // SHARE_MEMBERS)
 
 
@@ -172,9 +170,9 @@ def draw_places(
 def draw_groups(
     round_id: RoundId, members: Sequence[PeerId], reliable: Mapping[PeerId, float], most: int
 ) -> Groups:
-    """Draws by rendezvous hash of (round, peer), so the work rotates, and so do the members that
-    find no room. Aggregators come from `reliable`, weighted by their uplinks. No stage merges more
-    than `most` payloads."""
+    """Divides the members into groups by a hash of round and peer, so that roles and omissions
+    rotate. Aggregators come from `reliable`, weighted by uplink. No stage merges over `most`
+    payloads."""
     most, turn = min(most, GROUP_MAX), Turn(round_id.version, round_id.attempt, round_id.fragment)
     num_groups = min(most, math.ceil(math.sqrt(len(members))))
     aggregators = Drawing("aggregators", turn, reliable).in_order()[:num_groups]

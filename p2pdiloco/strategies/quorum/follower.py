@@ -76,7 +76,7 @@ class Follower(StateFetcher):
         check_new(self.auditor, register.chain, [record])
         is_false = record.digest == register.disbelieved or node.proof_against(record.synchronizer)
         if is_false or not node.may_ask(sender):
-            node.refuse("a record of a peer that was of no use")
+            node.refuse("a record that is discredited, or from a peer in backoff")
             return
         if register.chain is None:
             self.ask(register, sender)
@@ -108,7 +108,7 @@ class Follower(StateFetcher):
             self._start_catch_up(register, None, (record,), sender)
 
     def _is_small(self) -> bool:
-        """Whether a synchronizer always serves its merge to everybody."""
+        """Whether the swarm is so small that a synchronizer serves its merge to everybody."""
         return not self.node.config.adaptive and self.node.membership.tells_all(self.node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
@@ -203,8 +203,7 @@ class Follower(StateFetcher):
     def _credible(
         self, register: QuorumRegister, event: events.RecordsFetched
     ) -> Sequence[events.SnapshotInfo]:
-        """Returns the usable snapshots. A synchronizer's own cannot settle a doubt about its
-        merge."""
+        """Returns the usable snapshots. Those of a doubted merge's own synchronizer are not."""
         snapshots = lone_work.credible_snapshots(self.node, event)
         doubted = next((r for r in event.records if r.digest == register.doubted), None)
         if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
@@ -304,7 +303,7 @@ class Follower(StateFetcher):
             hand_over(node, register)
 
     def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:
-        """Takes the donor's chain up to the snapshot that was loaded."""
+        """Replaces our chain by the donor's, up to the snapshot that was loaded."""
         node, before = self.node, register.chain
         genesis = node.config.genesis_digests[register.index]
         register.chain = adopted_chain(before, pursuit.lineage, version, genesis)
@@ -349,9 +348,8 @@ class Follower(StateFetcher):
 
 
 def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
-    """The first version of `chain` that is not on `lineage`. What is older than the first record
-    shown cannot be compared: it stays as it is.
-    """
+    """Returns the first version of `chain` that `lineage` replaces, as far back as that is
+    shown."""
     common = chain.common_version(lineage)
     return max(chain.base + 1, lineage[0].version if common is None else common + 1)
 

@@ -1,7 +1,7 @@
 """Follows the owner's order to go back, which outranks every lineage.
 
 The order names a *target* record of each fragment. A head *obeys* it if it is that record, or was
-made in the order's epoch. Any other lineage is void until one that obeys has replaced it, however
+made in the order's epoch. Any other is reverted until one that obeys has replaced it, however
 long that takes. This follows from the order and the chain alone, so a restart needs no more.
 
 The learner receives all fragments together, once all obey. Until then the node takes no part in
@@ -31,11 +31,11 @@ class GoingBack:
         self.node, self._revert = node, revert
         self._order = node.rollback
         self._stale: set[int] = set()
-        """The fragments that have not been voided since the order arrived. One that is at its
-        target is voided too, so that its learner and its error buffer start afresh."""
+        """The fragments that have not been reverted since the order arrived. One that is at its
+        target is reverted too, so that its learner and its error buffer start afresh."""
 
     def follow(self) -> None:
-        """Called after every event."""
+        """Reverts what does not obey the order, and restores the learner once all does."""
         node = self.node
         if node.rollback is None:
             return

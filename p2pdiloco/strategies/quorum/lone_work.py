@@ -20,8 +20,8 @@ LISTEN_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class LoneWork:
-    """The end of a lineage that this node has no reason to trust. `start` is its first version, and
-    `invite` has made its head. It has taken at most `duration_s`."""
+    """The unchecked end of a lineage, from version `start` on. `invite` has made its head, it has
+    taken at most `duration_s`, and `flaw` says why its tokens are impossible, if they are."""
 
     invite: str
     start: int
@@ -60,8 +60,9 @@ def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list
 
 
 def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> Sequence[Record]:
-    """A newcomer has no model to compare with. It takes lone work as far as a donor of another
-    invite has checked it, and from its maker only if nobody else is there."""
+    """Returns the records that a node without a model to compare with may follow. It takes lone
+    work as far as another invite's node holds it, and from its maker only if nobody else is
+    there."""
     records, p = page.records, page.fragment
     if not records or _is_trusted(node, records[-1], records):
         return records
@@ -92,8 +93,9 @@ def is_our_lone_work(node: QuorumState, record: Record) -> bool:
 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
-    """Witnesses sign the parent of a merge. So the state of the last witnessed one rests on its
-    synchronizer's word, unless it is held here, comes from somebody else, or is on trial."""
+    """Returns the donor's snapshots, less one that rests on its word alone. Witnesses sign only a
+    merge's parent, so that is the last witnessed merge, if the donor made it and we do not hold
+    it."""
     last = next((record for record in reversed(page.records) if record.witnesses), None)
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
@@ -124,7 +126,7 @@ def _has_revoked_witness(node: QuorumState, record: Record) -> bool:
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:
-    """The owner vouches for the state that a rollback names."""
+    """Whether the owner's rollback names the record, and so vouches for it."""
     return (record.version, record.digest) in targets_of(node.rollback)
 
 
@@ -136,7 +138,8 @@ def _is_checked(node: QuorumState, record: Record) -> bool:
 
 
 def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
-    """The maker's earlier lone work is counted again, or each check would grant it new slack."""
+    """Whether lone work begins after this record. Its maker's earlier lone work is counted again,
+    or each check would grant it new slack."""
     is_of_another = record.invite != lineage[-1].invite
     return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(node, record))
 

@@ -29,23 +29,21 @@ from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumS
 RISE_MAX = 0.1
 """Lone work may raise the held-out loss by this share, in all trials together."""
 RISE_MAX_OWN_DATA = 1.0
-"""Where each member has its own data, a night on one's makes the model worse on the others'."""
+"""The same with members' own data, where a night on one's makes the model worse on the others'."""
 LOSS_FLOOR = 0.2
-"""A smaller loss counts as this much, since its relative noise is large."""
+"""The smallest loss by which a rise is divided, since the relative noise of less is large."""
 BRIEF_S = 30.0
-"""Lone work of this long, or of two periods, is not worth a trial to members that can merge with
-each other. Otherwise one member could keep all the others in trials."""
+"""The shortest lone work, or two periods, that is worth a trial to members that can merge with each
+other. Otherwise one member could keep all the others in trials."""
 FOLLOW_S = (60.0, 1800.0)
 """Lone work may take as long to fetch as it took to make, within these bounds."""
 RESCORE_S = 5.0
 SCORE_TRIES = 12
 """A node whose learner fails to score so many times takes the work unchecked, and says so."""
 LEARNER_S = 600.0
-"""So does one that has had no learner for this long at the end of the run. Until then a paused or
-idle node puts the check off."""
+"""The same after this long without a learner at the run's end. Until then the check is put off."""
 OBSERVER_S, OBSERVER_DUTY = 30.0, 0.1
-"""The first peer follows a lone member all the time. It scores at this interval at most, and for
-this share of the time."""
+"""The first peer's shortest interval between checks, and the most of its time that they take."""
 
 
 class Stage(enum.Enum):
@@ -129,7 +127,8 @@ class ModelCheck:
         return [record for record in records if record.version < work.start], reason
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
-        """Whether an announced head would only be kept waiting once more."""
+        """Whether not to ask for an announced head, since its records would only be kept
+        waiting."""
         is_waiting = register.index in self._donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
@@ -148,7 +147,7 @@ class ModelCheck:
         return ""
 
     def _is_only_member(self, register: QuorumRegister, work: LoneWork) -> bool:
-        """The first peer of a run with one invite has nobody's work to protect."""
+        """Whether we are the first peer of a run with one invite, and so have nobody to protect."""
         node = self.node
         if not node.config.is_observer or register.index in self._trial.heads:
             return False
@@ -157,7 +156,7 @@ class ModelCheck:
         return is_new and node.training_invites() <= {work.invite}
 
     def _take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
-        """Whether the work can be fetched now. Begins its trial if none is under way."""
+        """Adds the work to a trial, which it begins if need be. Returns whether to fetch it now."""
         if self.node.going_back:
             return False  # half of the model would be no fallback, and no score to compare with
         if self.stage is Stage.IDLE and self._is_scoring:
@@ -181,8 +180,8 @@ class ModelCheck:
         return True
 
     def _joins(self, invite: PeerId) -> bool:
-        """Fragments that several members left behind are tried together. A member that has failed
-        before is tried alone, or it could spoil the others' trials for ever."""
+        """Adds the invite to the trial, and returns whether it may. One that has failed before is
+        tried alone, or it could spoil the others' trials for ever."""
         if invite not in self._makers:
             has_failed = any(map(self.node.refused_work.count, [invite, *self._makers]))
             if self._makers and (has_failed or self.stage is Stage.SCORING):
@@ -264,8 +263,8 @@ class ModelCheck:
             self._score_if_due()
 
     def _is_pointless(self, beats: bool) -> bool:
-        """The owner's rollback replaces the work anyway, and the first peer's seal outranks any
-        verdict. A trial that is put off ends with the offer, or its fallback would grow old."""
+        """Whether to abandon the trial: the first peer has sealed our model, the owner has ordered
+        a rollback, or the work of a trial that was put off is no longer on offer."""
         node = self.node
         sealer = node.membership.members.get(node.sealed_by) if node.sealed_by else None
         if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
@@ -288,7 +287,7 @@ class ModelCheck:
         self.node.do(KeepFallback())
 
     def _hold_the_rest(self) -> None:
-        """A merge with others would outweigh lone work that is not fetched yet."""
+        """Keeps unfetched fragments out of rounds, since a merge would outweigh their lone work."""
         for register in self.node.registers:
             if register.index not in self._fetched and self.node.better_heads(register):
                 self._trial.awaited.add(register.index)
@@ -311,7 +310,8 @@ class ModelCheck:
                 self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
-        """Fragments of different ages score badly together, so all are fetched first."""
+        """Goes on to the second score once all fragments are fetched, as a mix of ages scores
+        badly."""
         node = self.node
         waited_s = node.now - self._following_since
         lacking = (r for r in node.registers if r.index not in self._fetched)
@@ -327,12 +327,13 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """Once the makers have gone, members that return need their work from us."""
+        """How long the first peer follows before it scores. Once the makers have gone, that is
+        0."""
         is_growing = not self.node.training_invites().isdisjoint(self._makers)
         return max(OBSERVER_S, self._score_s / OBSERVER_DUTY) if is_growing else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
-        """Unlike `better_heads`, this counts a donor that has failed a few times."""
+        """Whether any member announces a better head, even one that has failed to serve it."""
         node = self.node
         heard = node.membership.recent_heartbeats(node.now)
         heads = (h.heads[register.index] for m, h in heard if node.cooled_down(m.peer))
@@ -372,6 +373,7 @@ class ModelCheck:
             self._end()
 
     def _judge(self, after: float | None) -> None:
+        """Keeps or refuses the work, given the loss with it."""
         before = self._before.loss if self._before else None
         if self.rival and (before is None or after is None or not after < before):
             self._return("the other member's lone work is no better than ours")

@@ -60,7 +60,7 @@ def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
 
 
 def remember(node: QuorumState, record: Record, duration_s: float | None) -> None:
-    """Puts a committed round on the page."""
+    """Adds a committed round to those on the status page."""
     contributors = tuple(c.peer for c in record.contributors)
     node.rounds.append(
         RoundOutcome(
@@ -79,7 +79,7 @@ def remember(node: QuorumState, record: Record, duration_s: float | None) -> Non
 
 
 def line_of(record: Record) -> str:
-    """A merge in one line, for the log."""
+    """Describes a merge in one line, for the log."""
     return (
         f"fragment {record.fragment} v{record.version}: {record.num_members} merged by "
         f"{short_id(record.synchronizer)} (term {record.term}.{record.attempt}): {record.reason}"

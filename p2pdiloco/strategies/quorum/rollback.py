@@ -1,9 +1,8 @@
 """Decides when a lineage must give way to a lighter one.
 
 That is so if a member that is proven faulty made one of its newest merges, if a member that counts
-as faulty made most of it alone, or if the first peer has sealed another. The register is then
-*void*: it takes no part in rounds, and loads the first sound lineage that its own disk or a peer
-can supply.
+as faulty made most of it alone, or if the first peer has sealed another. The fragment is then
+*reverted*: it takes no part in rounds, and loads the first sound lineage from its disk or a peer.
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
 that window, the heavier lineage wins again, and the swarm does not stay split. What the
@@ -21,7 +20,7 @@ from p2pdiloco.strategies.quorum.going_back import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 REVERT_S = 20.0
-"""A fragment goes on as it is if nobody offers a sound lineage for this long."""
+"""How long a rollback waits for a sound lineage, before the fragment goes on as it is."""
 USURPED_WINDOW = 64
 
 
@@ -32,10 +31,10 @@ class Rollbacks:
         self.node, self._revert = node, revert
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
-        """The fragments that were voided for that reason, and have stayed usurped."""
+        """The fragments that were reverted as usurped, and still are."""
 
     def review_all(self) -> None:
-        """Has the newest merges of every fragment judged, once no catch-up is changing them."""
+        """Marks every fragment's newest merges to be judged, once no catch-up is changing them."""
         self._unreviewed = dict(enumerate(self.node.registers))
 
     def resume(self) -> None:
@@ -58,7 +57,7 @@ class Rollbacks:
                 self._check_usurped(register, register.chain)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Yields to the final model of the first peer."""
+        """Reverts our lineages where they outweigh the model that the first peer has sealed."""
         node = self.node
         if sender != node.sealed_by:
             return

@@ -37,8 +37,7 @@ class Pulled:
 
 @dataclass
 class Round:
-    """The state of one round. `invited` are the members that were ready at opening, this node
-    included."""
+    """The state of one round. `invited` are the members that were ready at its opening."""
 
     id: RoundId
     parent: str
@@ -59,24 +58,23 @@ class Round:
     closed: float = 0.0
     reason: str = "just opened"
     groups: Mapping[PeerId, tuple[PeerId, ...]] = field(default_factory=dict)
-    """In a two-stage round the invited are aggregators, and these are their members."""
+    """The members of each aggregator's group. In a two-stage round only aggregators are invited."""
     upstream: PeerId | None = None
     """In the round of one group: the synchronizer, which gets the `result`."""
     result: ContributionReady | None = None
     is_final: bool = False
     """Whether it takes in the last work of the run, and so waits for everybody."""
     is_dense: bool = False
-    """Whether the merge is dense. The synchronizer decides for all, since members' densities
-    differ."""
+    """Whether the merge is dense. The synchronizer decides that for all."""
     density: float | None = None
     amendment: Order | None = None
     """The amendment in force. It and `density` are set when the merge begins."""
     count_members: Callable[[Collection[PeerId]], int] = len
     """Counts keys towards the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
-    """Those of the invited, if the round needs two members."""
+    """The invite of each invited key, if the round needs two members."""
     bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
-    """Those who have declined, but witness the round."""
+    """The signatures of those who have declined, but witness the round."""
 
     def is_enough(self, peers: Collection[PeerId]) -> bool:
         has_two = len({self.invites.get(peer) for peer in (*peers, *self.bystanders)}) > 1
@@ -118,7 +116,8 @@ class Round:
         return [p for p in self.invited if p not in self.reports and p not in self.refused]
 
     def report(self, peer: PeerId, report: ContributionReady, now: float) -> bool:
-        """Takes in a report; True when it is the K-th, from which the grace window counts."""
+        """Records a report. Returns whether it completes the quorum, and so opens the grace
+        window."""
         if peer not in self.invited:
             return False
         if self.stage is not RoundStage.GATHERING:
@@ -131,7 +130,7 @@ class Round:
         return self.reaches_quorum(now)
 
     def reaches_quorum(self, now: float) -> bool:
-        """True once, when the reports have become enough."""
+        """Notes when the reports have become enough, and returns whether that is now."""
         if self.quorum_at is None and self.is_enough(self.reports):
             self.quorum_at = now
             return True

@@ -10,8 +10,8 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 FRAGMENTS_READ, RECORDS_READ = 4, 2
 """The parts are read from the newest records of the first fragments. One alone may lack members."""
 NEWCOMERS_SHARE = 1 / 12
-"""The others may have shared out all that is left, so until its work is merged a newcomer has only
-a part in this share of the run."""
+"""The share of the run in which a newcomer has a part until its work is merged. The others may have
+shared out all that is left."""
 
 
 def share_left(node: QuorumState, tokens: float) -> float:
@@ -43,7 +43,7 @@ def _part_in(records: list[Record], node: QuorumState) -> float:
 
 
 def _unmerged(node: QuorumState, register: QuorumRegister) -> int:
-    """The ledger counts merged tokens as pending until the learner has received the merge."""
+    """Returns our pending tokens, less those in a merge that the learner has yet to receive."""
     head = register.chain.head if register.chain else None
     merged = head.tokens_of(node.me) if head and register.installed == head.version - 1 else 0
     return max(0, node.ledger.pending[register.index] - merged)

@@ -17,7 +17,7 @@ SPEED_HEADROOM = 2.0
 """Lone work counts up to this multiple of the witnessed speed. Alone, a learner has no rounds to
 wait for and may have its machine to itself."""
 OWN_SHARE = 0.8
-"""A member counts this share of that at most, since the others may have seen other merges."""
+"""The share of that which a member counts at most, since others may have seen other merges."""
 CLOCK_SLACK_S = 10.0
 """Members' clocks may differ by this much. A larger error delays the adoption of lone work."""
 UNSEEN_AFTER_S = 600.0
@@ -29,10 +29,10 @@ FIRST_PERIOD_S = 10.0
 
 @dataclass
 class Speeds:
-    """What the trusted merges have shown. It outlasts their records."""
+    """The members' speeds, as trusted merges have shown them. They outlast those records."""
 
     tokens_per_s: dict[str, float] = field(default_factory=dict)
-    """By invite."""
+    """The speed of each invite."""
     made_at_s: dict[tuple[int, str], float] = field(default_factory=dict)
     """By fragment and invite, the time of the last trusted merge that another has timed."""
     bases: dict[int, Record] = field(default_factory=dict)
@@ -41,8 +41,8 @@ class Speeds:
     def observe(
         self, node: CoreState, trusted: Sequence[Record], lineage: Sequence[Record], maker: str
     ) -> None:
-        """Uses no time that the maker has written. Two clocks are compared only where no
-        synchronizer has made two merges in a row."""
+        """Updates the speeds from trusted records, using no time that `maker` has written. Two
+        clocks are compared only where no synchronizer has made two merges in a row."""
         if not trusted:
             return
         base = self.bases[trusted[-1].fragment] = trusted[-1]
@@ -111,12 +111,14 @@ class Speeds:
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Record | None:
-        """Until another member has led a merge, there is nothing to judge by."""
+        """Returns the last merge before the lone work; None until another member has led a
+        merge."""
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 
     def _most(self, base: Record, makers: Iterable[str], duration_s: float) -> int:
-        """One merge's tokens are allowed beside the time, for the steps that were under way."""
+        """Returns the most tokens that the fastest maker can have trained in this time, plus one
+        merge's for the steps that were under way."""
         known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
         time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)

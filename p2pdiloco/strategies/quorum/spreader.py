@@ -7,7 +7,7 @@ ROOM_PER_COPY = 3.0
 """For each copy that it serves, a spreader has this many times the synchronizer's uplink. Members
 fill their links with contributions, and the merges of a period are about three times as large."""
 COPIES_MAX = 128
-"""This is half of the requests that a peer serves at once."""
+"""The most copies that a spreader serves: half of the requests that a peer takes at once."""
 
 
 def spreader_for(node: CoreState, uplink: float) -> PeerId | None:

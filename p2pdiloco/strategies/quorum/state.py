@@ -27,13 +27,13 @@ REST_MAX_S = 300.0
 AT_ONCE_MAX = 250
 """Up to this many members, a membership change affects the election at once."""
 DRAWINGS_KEPT = 4
-"""This many are cached per fragment: those of the current attempt and of its deputies."""
+"""The elections cached per fragment: those of the current attempt and of its deputies."""
 DEAD_ENDS_MAX = 8
 """After this many attempts with ineligible winners, the best eligible peer of the last one acts.
 Otherwise a swarm that has lost most members would elect mostly dead ones."""
 NUM_DEPUTIES = 2
-"""The next candidates get the synchronizer's heartbeats directly. Sightings would be late in a
-large swarm, and a deputy would take over from a live synchronizer."""
+"""The number of next candidates that get the synchronizer's heartbeats directly. Sightings would be
+late in a large swarm, and a deputy would take over from a live synchronizer."""
 SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
@@ -85,7 +85,7 @@ class QuorumState(CoreState):
         return trust_of(self, self.speeds)
 
     def company(self) -> list[tuple[str, Heartbeat]]:
-        """The invites and heartbeats of the other nodes that could be merged with."""
+        """Returns the invites and heartbeats of the other nodes that we could merge with."""
         heard = ((self.invite_of(m.peer), m.peer, h) for m, h in self.membership.ready(self.now))
         return [
             (invite, heartbeat)
@@ -121,7 +121,8 @@ class QuorumState(CoreState):
         return claims.believed(self, ready, self._leads) if self.has_several_invites else ready
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
-        """A run without an end is taken to be half done."""
+        """Returns the swarm's size and the run's length. A run without an end counts as half
+        done."""
         num_members = self.count_members(self.ready_peers) + self.ready
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
@@ -136,7 +137,7 @@ class QuorumState(CoreState):
         )
 
     def add_sync_time(self, sync_s: float) -> None:
-        """The sample is clipped, so that a suspend or an outage at most doubles a long period."""
+        """Records a merge's duration, clipped so that an outage at most doubles a long period."""
         period_s = self.plan.period_s if self.plan else 0.0
         self.syncs_s.append(min(sync_s, max(period_s, adaptive.PERIOD_LONG_S)))
 
@@ -171,11 +172,11 @@ class QuorumState(CoreState):
         return DENSE_UPLOADS * self.plan.dense_s if self.plan and is_dense else 0.0
 
     def uplink_of(self, peer: PeerId) -> float:
-        """In bytes per second; 0 if it is unknown."""
+        """Returns the peer's uplink in bytes per second; 0 if it is unknown."""
         return 1e6 * (self.uplink_mb_s if peer == self.me else self.membership.candidate(peer) or 0)
 
     def pace_s(self) -> float:
-        """The step time in which H and tau are counted."""
+        """Returns the step time in which H and tau are counted."""
         return self.plan.pace_s if self.plan else self.swarm_step_s()
 
     @property
@@ -185,7 +186,7 @@ class QuorumState(CoreState):
         return self.last_merge_s / 3
 
     def gather_s(self) -> float:
-        """How long a round waits for its quorum."""
+        """Returns how long a round waits for its quorum."""
         overlap_s = self.times.overlap_steps * self.pace_s()
         return max(GATHER_MIN_S, 4 * overlap_s) + self.membership.lag_s
 
@@ -199,8 +200,9 @@ class QuorumState(CoreState):
         return is_stalled or bool(self.at_loop_end) or self.step_s > self.plan.slow_step_s
 
     def share_to_keep(self, register: QuorumRegister) -> float:
-        """Learners mostly learn the same, so keeping a whole missed period would count it twice.
-        A slow learner's few steps are too little for that, and all of them are made in flight."""
+        """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
+        same, so a missed period would count twice and is dropped. A slow learner keeps its few
+        steps."""
         head = register.chain.head if register.chain else None
         if not self.config.keep_in_flight or not head or head.parent != register.handed:
             return 0.0
@@ -213,14 +215,15 @@ class QuorumState(CoreState):
         return self.config.keep_in_flight * scaling.keep_factor(members)
 
     def is_eligible(self, peer: PeerId) -> bool:
-        """Whether the peer is alive, has not timed out lately, and has no strike in force."""
+        """Whether the peer may synchronize: it is alive, has not timed out lately, and is not
+        banned."""
         if peer == self.me:
             return peer not in self.faulty
         is_awake = self.is_alive(peer) and self.idle.over(self.member_of(peer), self.now)
         return is_awake and self.cooled_down(peer)
 
     def may_contribute(self, peer: PeerId) -> bool:
-        """A member that is named without proof is still invited, to be screened again."""
+        """Whether to invite the peer. One that is named without proof is, to be screened again."""
         return self.strikes.over(peer, self.now) and not self.proof_against(peer)
 
     def is_closed(self, register: QuorumRegister) -> bool:
@@ -244,9 +247,8 @@ class QuorumState(CoreState):
         return not is_late and any(steps or holds_rest for steps, _, _ in learners)
 
     def lacks_last_step(self, register: QuorumRegister) -> bool:
-        """Whether a merge has taken all our steps, and the last one needs us: for the rest of
-        their work if it is dense, or as a witness. A contribution has at least one step, so the
-        learner must make another."""
+        """Whether the learner must make one more step to be in the last merge, which needs it for
+        the rest of its work if it is dense, or as a witness."""
         is_idle = register.installed == register.version > 0 and not register.steps
         is_needed = is_idle and (self.ends_dense(register) or self._would_end_lone(register))
         return is_needed and not self.is_closed(register)
@@ -326,7 +328,7 @@ class QuorumState(CoreState):
         return self._drawings[turn]
 
     def attempt(self, register: QuorumRegister) -> int:
-        """The highest attempt seen at the next version of a fragment."""
+        """Returns the highest attempt seen at the next version of a fragment."""
         return register.attempt_in(self._next_term(register))
 
     def _next_term(self, register: QuorumRegister) -> int:
@@ -406,7 +408,8 @@ class QuorumState(CoreState):
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
-        """The median learner is done with its share: those behind it get as long again."""
+        """Whether to wait for slower learners' shares. They get as long again as the median
+        took."""
         steps = [num for num, _ in self.learners(register, ready)]
         is_here = register.installed == register.version
         if not is_here or min(steps) >= self.window(register).opens:
@@ -440,6 +443,6 @@ class QuorumState(CoreState):
         return [mine, *others] if self.step_s > 0 else [*others]
 
     def tell_head(self, peer: PeerId, register: QuorumRegister) -> None:
-        """Lets a peer that is behind, or on a lighter lineage, know."""
+        """Sends our head to a peer that is behind, or on a lighter lineage."""
         if register.chain and register.chain.head and peer != self.me:
             self.send(peer, Committed(register.chain.head))

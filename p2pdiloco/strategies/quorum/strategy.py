@@ -191,8 +191,8 @@ class QuorumStrategy(Strategy):
             self.heartbeats.report_to(synchronizer)
 
     def subscribers(self) -> Sequence[PeerId]:
-        """The next synchronizers need our counters, and our deputies need to know that we live.
-        Where all hear all, a heartbeat is only urgent if a round may be waiting for it."""
+        """Returns the next synchronizers, which need our counters, and our deputies. Where all hear
+        all, it is only the synchronizers of rounds that may be waiting for us."""
         state = self.state
         is_sparing = state.config.is_thrifty and state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
@@ -321,9 +321,8 @@ class QuorumStrategy(Strategy):
 
 
 def _keeps_leases(event: events.Event) -> bool:
-    """Whether an event leaves the leases as they are. Most move neither a version nor a fence; a
-    heartbeat that does updates the leases itself. A peer that fell silent or came back is noticed
-    at our next heartbeat."""
+    """Whether the leases need no update after this event. A heartbeat updates them itself, and a
+    peer that fell silent or came back is noticed at our next one."""
     if isinstance(event, events.MessageArrived):
         return isinstance(event.message, Heartbeat)
     return isinstance(event, _FREQUENT_EVENTS)

@@ -33,7 +33,7 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
 
 WITNESSES_MAX = 16
-"""The timeout is long, so a rough median of this many members' steps is enough to start it."""
+"""The number of members whose steps start the timeout. It is long, so a rough median will do."""
 REPEAT_S = 2.0
 """A member that has not answered a round for so long is asked again with each of its heartbeats."""
 REOPEN_S = 1.0
@@ -58,13 +58,13 @@ class Synchronizer:
     # ---------------------------------------------------------------- when to open
 
     def update_owned(self) -> None:
-        """Must be called whenever a lease may have changed."""
+        """Updates `owned`. Call it whenever a lease may have changed."""
         self.owned = [
             r for r in self.node.registers if self.node.synchronizer_of(r)[0] == self.node.me
         ]
 
     def poll(self) -> None:
-        """Called after every event: open what is due, close what has waited long enough."""
+        """Opens the rounds that are due, and advances the open ones. Call it after every event."""
         node = self.node
         if not node.ready:
             self.explanation = "not taking part at the moment"
@@ -171,7 +171,9 @@ class Synchronizer:
             learners = node.learners(register, ready)
             if any(steps >= node.window(register).opens for steps, _ in learners):
                 asking += sum(asks for _, asks in learners)
-        return f"learners ask for time, {asking} times" if asking else "no fragment is due yet"
+        return (
+            f"learners put rounds off (requests: {asking})" if asking else "no fragment is due yet"
+        )
 
     def _open(self, register: QuorumRegister) -> None:
         node, chain = self.node, register.chain
@@ -372,8 +374,9 @@ class Synchronizer:
         return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
 
     def _members_needed(self, register: QuorumRegister, round_: Round) -> int:
-        """Views of a large swarm differ, so another node may lead the same round with most members.
-        A quick merge of our few would overwrite their work, so for one period we need half."""
+        """Returns the quorum of a two-stage round: half of the invited, for one period. Another
+        node may lead the same round with most members, whose work a quick merge of our few would
+        overwrite."""
         node, since = self.node, register.due_since
         if since is not None and node.now > since + node.times.inner_steps * node.pace_s():
             return 1 if round_.is_final else node.times.quorum

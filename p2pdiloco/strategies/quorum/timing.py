@@ -11,7 +11,7 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 IMPATIENT_MIN_S = 20.0
 """A live synchronizer is skipped if a fragment has been due for this long without a merge."""
 FIRST_SYNC_S = 60.0
-"""An adaptive run adds this until it has measured how long a merge takes."""
+"""The time that an adaptive run allows for a merge, until it has measured one."""
 INVITED_FROM = 4
 """Invitees are drawn from this multiple of the places in a round, taking the members heard from
 last. Their order is random, and their heads are current."""
@@ -24,7 +24,7 @@ PULL_BYTES_PER_S_MIN = 64e3
 
 
 class FixedTiming:
-    """Decoupled DiLoCo's rules, with H and tau as the spec has them."""
+    """Times rounds by Decoupled DiLoCo's rules, with H and tau as the spec has them."""
 
     def __init__(self, node: QuorumState) -> None:
         self.node = node
@@ -70,17 +70,17 @@ class FixedTiming:
 
 
 class AdaptiveTiming(FixedTiming):
-    """Follows the node's plan. Until a learner has made a step there is none."""
+    """Times rounds by the node's plan, or like `FixedTiming` until there is one."""
 
     def stall_timeout_s(self) -> float:
-        """Grows with the swarm, since some of many members always plan too short a period."""
+        """Returns more time in a larger swarm, in which some always plan too short a period."""
         node = self.node
         timeout_s = max(super().stall_timeout_s(), IMPATIENT_MIN_S * node.membership.slowness)
         timeout_s += WAIT_PATIENCE * node.plan.wait_s if node.plan else 0.0
         return timeout_s + (0.0 if node.syncs_s else FIRST_SYNC_S) + node.last_merge_s
 
     def is_in_round(self, register: QuorumRegister) -> bool:
-        """An old offer does not count: it would keep the next synchronizer from its turn."""
+        """Ignores an old offer, which would keep the next synchronizer from its turn."""
         is_recent = self.node.now <= register.invited_at + self.node.gather_s()
         return is_recent and super().is_in_round(register)
 
@@ -106,14 +106,15 @@ class AdaptiveTiming(FixedTiming):
         return self.node.ready_peers
 
     def grace_until(self, round_: Round, quorum_s: float) -> float:
-        """`quorum_s` stands for the time to encode, which differs between machines."""
+        """Adds the planned grace, and twice `quorum_s` for machines that encode more slowly."""
         if not (plan := self.node.plan):
             return super().grace_until(round_, quorum_s)
         grace_s = plan.grace_s + self.node.membership.lag_s
         return self.node.now + grace_s * _patience(round_) + 2 * quorum_s
 
     def pull_s(self, round_: Round) -> float:
-        """Drops a slow upload before the members give up on the synchronizer."""
+        """Returns a limit that drops a slow upload before the members give up on the
+        synchronizer."""
         node = self.node
         if not node.plan:
             return super().pull_s(round_)

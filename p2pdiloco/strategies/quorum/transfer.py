@@ -7,7 +7,7 @@ from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Chain, Record, Weight, describe
 
 Plan = tuple[SnapshotInfo | None, tuple[Record, ...]]
-"""Load the snapshot, if any, then apply the merges of these records in order."""
+"""A snapshot to load, if any, and the records whose merges to apply after it."""
 
 
 def plan_catch_up(
@@ -22,15 +22,12 @@ def plan_catch_up(
     begun: SnapshotInfo | None = None,
     held: Sequence[SnapshotInfo] = (),
 ) -> Plan | None:
-    """Returns the plan, or None if the donor has nothing newer. `records` are checked, contiguous
-    and ascending.
+    """Returns how to reach the last of the donor's checked `records`; None if they are not newer.
 
-    A node that stands on the donor's lineage replays merges, which are a tenth of a state. One on
-    another branch replays them from a snapshot that it has `held` since before the fork. One that
-    has none, or found that the payloads are gone (`replay` is False), or that its own state is
-    `distrusted`, loads the newest snapshot whose digest a record of that lineage (or the run spec,
-    for version 0) vouches for; or rather the one that was `begun`, as long as it is on offer: over
-    a slow link a newer one would be begun for ever. Raises PeerError if there is none.
+    A node on the donor's lineage replays merges, which are far smaller than a state. One on a fork
+    replays them from a snapshot that it has `held` since before. If it has none, may not `replay`,
+    or is `distrusted`, it loads the newest snapshot that a record or the spec vouches for. One that
+    was `begun` is preferred, or a slow link would never finish. Raises PeerError if there is none.
     """
     weight = records[-1].weight if records else Weight()
     if chain and (weight < chain.weight or (weight == chain.weight and not distrusted)):
@@ -66,9 +63,8 @@ def _vouched(snapshot: SnapshotInfo, records: Sequence[Record], genesis_digest: 
 def adopted_chain(
     before: Chain | None, lineage: Sequence[Record], version: int, genesis_digest: str
 ) -> Chain:
-    """The chain after a snapshot of `version` on `lineage` was loaded, with the older records that
-    still connect.
-    """
+    """Returns the chain after loading `version` of `lineage`, with our older records that
+    connect."""
     if not lineage:
         return Chain(0, genesis_digest)
     chain = Chain(lineage[0].version - 1, lineage[0].parent)

@@ -11,8 +11,8 @@ PATIENCE_MAX_S = 600.0
 
 
 def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
-    """Views differ while members come and go, so a round out of turn is joined too, unless its
-    leader keeps taking the others' turns."""
+    """Whether to join the peer's round. Views differ while members come and go, so one out of turn
+    is joined too, unless its leader keeps taking the others' turns."""
     if not node.config.by_invite or not register.chain:
         return True
     invite, elected = node.invite_of(peer), node.synchronizer_of(register)[0]
@@ -40,7 +40,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
 
 
 def _joining(node: QuorumState) -> list[Heartbeat]:
-    """Other members that are not ready yet. A first lone merge would cost each of them a check."""
+    """Returns the members that are not ready yet, whom a first lone merge would cost a check."""
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
     no_witnesses = node.invite_of(node.me), node.config.owner

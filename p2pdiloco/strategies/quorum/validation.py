@@ -12,13 +12,12 @@ from p2pdiloco.strategies.quorum.going_back import check_epoch
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 SIGNATURES_MAX = 512
-"""The most contributors' signatures checked in a long page of records, the heaviest first. This
-many take 60 ms."""
+"""The most contributors' signatures checked in a page of records, heaviest first: 60 ms."""
 
 
 def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) -> None:
-    """Raises PeerError unless the signed, contiguous `records` keep the run's limits and orders.
-    A record that is false on its face convicts its synchronizer."""
+    """Raises PeerError unless the signed, contiguous `records` keep the run's limits and orders. A
+    record that is invalid in itself convicts its synchronizer."""
     node = auditor.node
     new = [r for r in records if not chain or chain.digest_at(r.version) != r.digest]
     if node.config.is_robust:

@@ -149,7 +149,7 @@ def test_a_learner_that_died_or_moved_on_ends_the_round() -> None:
 def test_gossip_of_another_kind_is_refused() -> None:
     script = short(B)
     script.hear(B, says("open", part="start"))
-    assert "it speaks of rounds of gossip, this run has synchronizers" in (
+    assert "it sent a round of gossip, but this run has synchronizers" in (
         script.node.state.refusals
     )
     script.hear(B, Mixing((Link(9, 0, "local", "open", 0.5),)))

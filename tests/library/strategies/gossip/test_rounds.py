@@ -152,7 +152,7 @@ def test_a_fragment_that_the_run_does_not_have_is_refused() -> None:
 def test_what_a_synchronizer_would_say_is_refused() -> None:
     script = gossiping(B)
     script.do(committed(B, make_record()))
-    assert script.node.state.refusals["it speaks of a committed, this run gossips"] == 1
+    assert script.node.state.refusals["it sent committed, but this run gossips"] == 1
 
 
 # -------------------------------------------------------------------- the end of a round

@@ -197,7 +197,7 @@ def test_an_old_attempt_is_refused_counted_and_told_the_newer() -> None:
 def test_a_peer_whose_bytes_were_wrong_gets_nothing() -> None:
     script = training(B)
     script.do(events.PullFailed(ROUND, B, "a NaN", hostile=True))
-    assert declines(script.hear(B, FIRST)) == ["cooling down after wrong bytes"]
+    assert declines(script.hear(B, FIRST)) == ["banned for invalid data"]
 
 
 # -------------------------------------------------------------------- hostile synchronizers
