@@ -35,12 +35,7 @@ from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition, NodeConfig
 from p2pdiloco.protocol.suspicion import Accusation
-from p2pdiloco.protocol.wire import (
-    Heartbeat,
-    Left,
-    Message,
-    Ordered,
-)
+from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.strategy import GossipStrategy
 from p2pdiloco.strategies.hybrid import HybridStrategy

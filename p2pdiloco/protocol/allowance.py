@@ -7,9 +7,9 @@ since it reports only a few times a second.
 """
 
 import math
-from typing import Protocol
 
 from p2pdiloco.protocol.actions import LimitLearner
+from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.state import CoreState
 
 SURPLUS = 1 / 32
@@ -18,14 +18,6 @@ end. The learners of a long run get there before they rest."""
 REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
 """If nothing is merged for this long and this many periods, the learner goes on without a limit. A
 synchronizer of 0.3.0 may be waiting for its steps."""
-
-
-class Progress(Protocol):
-    """The strategy's state, as far as the allowance needs it."""
-
-    @property
-    def tokens_merged(self) -> int: ...
-    def share_left(self, tokens: float) -> float: ...
 
 
 class Allowance:

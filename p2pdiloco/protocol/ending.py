@@ -28,7 +28,7 @@ ALONE_S = 45.0
 
 
 class Progress(Protocol):
-    """The strategy's state, as far as the end of a run needs it."""
+    """The run's progress, as its strategy knows it."""
 
     @property
     def tokens_merged(self) -> int: ...
@@ -36,6 +36,8 @@ class Progress(Protocol):
     def is_drained(self) -> bool: ...
     @property
     def is_behind(self) -> bool: ...
+
+    def share_left(self, tokens: float) -> float: ...
 
 
 def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:

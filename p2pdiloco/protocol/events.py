@@ -1,7 +1,4 @@
-"""The events that a node handles.
-
-Each is named in the past tense. The shell or the simulator makes them.
-"""
+"""The events that a node handles, named in the past tense. The shell or simulator makes them."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -8,14 +8,7 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import (
-    NAME_CHARS_MAX,
-    NO_HEAD,
-    Head,
-    Heartbeat,
-    head_of,
-    tag_of_peer,
-)
+from p2pdiloco.protocol.wire import NAME_CHARS_MAX, NO_HEAD, Head, Heartbeat, head_of, tag_of_peer
 
 
 class Heartbeats:

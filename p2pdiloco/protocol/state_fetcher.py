@@ -10,9 +10,7 @@ from p2pdiloco.protocol.actions import FetchRecords
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.lineage import (
-    RECORDS_KEPT,
-)
+from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
@@ -56,11 +54,7 @@ class StateFetcher:
 
     def may_replay(self, register: FragmentProgress) -> bool:
         """Whether to count on the donors still having the merges that we lack."""
-        return register.failures < (REPLAY_TRIES if self._favours_merges else 1)
-
-    @property
-    def _favours_merges(self) -> bool:
-        return self.node.config.adaptive is not None
+        return register.failures < (REPLAY_TRIES if self.node.config.adaptive else 1)
 
     def _is_full(self, register: FragmentProgress | None = None) -> bool:
         """Whether the limit on concurrent downloads is reached, for the kind that the register
@@ -70,7 +64,7 @@ class StateFetcher:
         that we hold would drop out of the donors' logs.
         """
         busy = [r for r in self.node.registers if r.busy]
-        if self._favours_merges and len(busy) < 2 * CATCH_UPS_MAX:
+        if self.node.config.adaptive and len(busy) < 2 * CATCH_UPS_MAX:
             needs_state = register is not None and self._needs_state(register)
             busy = [r for r in busy if self._needs_state(r) == needs_state]
         return len(busy) >= CATCH_UPS_MAX
@@ -111,18 +105,14 @@ class StateFetcher:
         node, register = self.node, self.node.registers[event.fragment]
         pursuit, register.pursuit = register.pursuit, None
         assert pursuit, f"fragment {event.fragment} was not being caught up"
-        self._failed(register, pursuit.source, event.reason)
-        if register.chain:
-            hand_over(node, register)
-
-    def _failed(self, register: FragmentProgress, source: PeerId, reason: str) -> None:
         register.failures += 1
         pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
-        register.retry_at = self.node.now + pause_s
-        self.node.unhelpful.begin(source, self.node.now)
-        self.node.note(
-            f"fragment {register.index}: {sentence(reason)}; next try in {pause_s:.1f} s"
-        )
+        register.retry_at = node.now + pause_s
+        node.unhelpful.begin(pursuit.source, node.now)
+        reason = sentence(event.reason)
+        node.note(f"fragment {register.index}: {reason}; next try in {pause_s:.1f} s")
+        if register.chain:
+            hand_over(node, register)
 
     def back_off(self, register: FragmentProgress, peer: PeerId, reason: str) -> None:
         """Stops asking this peer for a while. Others may be asked at once."""

@@ -92,8 +92,7 @@ class Checkers:
         """Number of commits whose parent already had another child."""
         self.blind: set[PeerId] = set()
         """Machines that cannot account for all their tokens, because their donors' records did not
-        reach back to the fork point. Donors restart with few records.
-        """
+        reach back to the fork point. Donors restart with few records."""
         self.slowest_spread_s = 0.0
         """Longest time from a commit until a machine had it."""
         self._samples = len(world.machines) > LOOK_ALWAYS_MACHINES

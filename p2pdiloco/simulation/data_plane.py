@@ -1,7 +1,4 @@
-"""The runtime plus the handlers that move data.
-
-Learners and checkers build on this layer.
-"""
+"""The runtime plus the handlers that move data, on which learners and checkers build."""
 
 from p2pdiloco.simulation.audits import Audits
 from p2pdiloco.simulation.handlers import ActionHandlers

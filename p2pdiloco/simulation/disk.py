@@ -1,7 +1,4 @@
-"""A simulated disk that stores digests only.
-
-It survives a crash and can be full or slow.
-"""
+"""A simulated disk that stores digests only. It survives a crash, and can be full or slow."""
 
 import hashlib
 from collections.abc import Sequence

@@ -1,7 +1,4 @@
-"""Faults that can be injected into a world.
-
-Misbehaving nodes are in `byzantine.py`.
-"""
+"""Faults that can be injected into a world. Misbehaving nodes are in `byzantine.py`."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

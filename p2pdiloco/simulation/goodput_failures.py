@@ -55,8 +55,7 @@ class Cluster:
     standby_s: float = 60.0
     """A slice that works again stands by for so long: the next stop takes it in (elastic), or it
     replaces the next one that fails (rigid). Afterwards an elastic job makes a stop of its own for
-    it, and a rigid one hands it back.
-    """
+    it, and a rigid one hands it back."""
     scale_down_s: float = 18.0
     """Mean stop of an elastic job after a failure. The other slices hold the whole state."""
     scale_up_s: float = 14.0
@@ -69,8 +68,7 @@ class Cluster:
     """Time of an inner step. A failure costs the step under way."""
     step_spread: float = 0.1
     """Learners differ: their step times are drawn from `step_s * (1 +- step_spread)`. Nobody waits
-    for anybody, so it costs no goodput. Within a job all chips keep pace.
-    """
+    for anybody, so it costs no goodput. Within a job all chips keep pace."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

@@ -26,8 +26,7 @@ DONORS_AT_ONCE = 4
 @dataclass(slots=True)
 class Transfer:
     """A CatchUp in progress. `donors` have not failed on the current item, and `liars` have sent
-    invalid chunks of it.
-    """
+    invalid chunks of it."""
 
     catch_up: actions.CatchUp
     item: int = -1

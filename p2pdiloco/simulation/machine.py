@@ -254,8 +254,7 @@ class LearnerModel:
 @dataclass
 class Machine:
     """One host. `node` is None while it is down. `life` changes at each start and stop, which
-    cancels pending callbacks. While it is `stalled`, callbacks queue up in `backlog`.
-    """
+    cancels pending callbacks. While it is `stalled`, callbacks queue up in `backlog`."""
 
     name: PeerId
     disk: Disk

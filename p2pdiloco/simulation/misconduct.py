@@ -11,7 +11,7 @@ from functools import partial
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, describe
 from p2pdiloco.protocol.suspicion import Suspicion
-from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message, Sighting
+from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message
 from p2pdiloco.simulation.machine import Conduct, KeyedSigner, Machine
 from p2pdiloco.simulation.order_trials import Outcome, new_world, start_with_outages
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
@@ -47,15 +47,6 @@ def forging_counters(machine: Machine) -> Conduct:
         return _with_more_tokens(message) if is_own else message
 
     return Conduct(rewrite=rewrite)
-
-
-def inventing_members(message: Message) -> Message:
-    """Vouches for fast members that do not exist."""
-    if not isinstance(message, Heartbeat):
-        return message
-    names = (PeerId(f"invented-{index}") for index in range(20))
-    invented = [Sighting(name, 1, message.sequence, True, 16.0) for name in names]
-    return replace(message, sightings=(*message.sightings, *invented))
 
 
 def framing(victim: PeerId) -> Callable[[Message], Message]:

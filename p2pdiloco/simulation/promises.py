@@ -47,8 +47,7 @@ class Sight:
 
 def identical_states(known: MutableMapping[tuple[int, str], str], sight: Sight) -> str | None:
     """At the same record of the same fragment every replica holds the same state, at any time.
-    `known` remembers what was seen, by fragment and head.
-    """
+    `known` remembers what was seen, by fragment and head."""
     for p, held in enumerate(sight.fragments):
         if held and held.state and known.setdefault((p, held.head), held.state) != held.state:
             return f"fragment {p} v{held.version}: the same record, another state"
@@ -126,8 +125,7 @@ def ledger_meets_records(sight: Sight, merged: int) -> str | None:
 
 def ledgers_meet_lineage(sights: Sequence[Sight]) -> str | None:
     """The ledgers' merged tokens add up to the lineage's. `sights` must cover every node that ever
-    took part, all on one head.
-    """
+    took part, all on one head."""
     merged = sum(sight.tokens.merged for sight in sights)
     total = sum(
         max((held.tokens_total for _, held in column if held), default=0)

@@ -1,7 +1,4 @@
-"""Trials of the owner's rollback, during outages and after the run's end.
-
-Each raises PromiseBroken.
-"""
+"""Trials of the owner's rollback, during outages and after the run's end."""
 
 import random
 from dataclasses import dataclass, replace

@@ -19,8 +19,7 @@ RESUME_S = 30.0
 """Time allowed after the last fault until all nodes train on one lineage and each fragment has
 merged again: one synchronizer timeout plus a round. Missing states must fit through the donors'
 uplinks, so they are at most 1.6 MB. (At 8 MB, four members that fetch four fragments from one DSL
-line take longer.)
-"""
+line take longer.)"""
 ADAPTIVE_RESUME_S = 120.0
 """Faults make merges slow, and slow merges lengthen an adaptive run's period and timeout."""
 WATCHED_S = 10.0
@@ -30,8 +29,7 @@ TERMS_MIN = 8
 SHARE_MAX = 0.8
 """Largest share of the merges by one machine, checked from `TERMS_MIN` terms on, since with fewer
 one may get all by chance. The maximum in 600 trials was 0.68, by one of three machines. A machine
-that wins every election exceeds 0.8 in half of the trials.
-"""
+that wins every election exceeds 0.8 in half of the trials."""
 STEP_S = 1.0
 """Interval between recovery checks, which let a trial end before its time limit."""
 
@@ -140,14 +138,12 @@ MIXES: tuple[tuple[Topology, Topology | None, bool], ...] = (
 MIXED_S = 60.0
 """Time allowed after the last fault until every node has mixed again. It spans several rounds,
 since a partner may be in cooldown or missing (one of five in a hypercube mixes only every third
-round).
-"""
+round)."""
 ONE_SIDED_MAX = 0.25
 """Share of the exchanges that one end alone counts, while messages are lost and machines die."""
 SPREAD_MAX = 60.0
 """Limit on disagreement after the last fault, in units of one round's drift. Pairs settle at 3 (a
-tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds.
-"""
+tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds."""
 
 
 def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:

@@ -2,10 +2,7 @@
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import (
-    Message,
-    Mixing,
-)
+from p2pdiloco.protocol.wire import Message, Mixing
 from p2pdiloco.strategies.gossip.below_quorum import BelowQuorum
 from p2pdiloco.strategies.quorum.state import QuorumState
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy

@@ -95,10 +95,7 @@ class BelowQuorum:
 
     def _begin(self, register: FragmentProgress, number: int) -> None:
         node, p = self.node, register.index
-        members = [
-            node.me,
-            *(peer for peer in self.node.ready_peers if self._has_same_anchor(register, peer)),
-        ]
+        members = [node.me, *(m for m in node.ready_peers if self._has_same_anchor(register, m))]
         row = PAIRS(node.me, members, number, f"{node.config.run_id}/{p}")
         self._next_round[p], self._mixed_at[p] = number + 1, register.steps
         if row.partners:
@@ -122,10 +119,8 @@ class BelowQuorum:
                 self._failed(event)
             case events.ValuesTaken():
                 self._taken(event)
-            case events.ValuesBlended():
-                self._blended(event)
-            case events.ValuesLost():
-                self._lost(event)
+            case events.ValuesBlended() | events.ValuesLost():
+                self._ended(event)
             case _:
                 raise AssertionError(f"{event} in a run with synchronizers")
 
@@ -149,11 +144,8 @@ class BelowQuorum:
             answer = round_.links.heard(sender, told)
             self._fetch(round_, sender)
             self._advance(round_)
-            return (
-                [round_.links.link(sender)]
-                if answer and round_.stage is not BlendStage.TAKING
-                else []
-            )
+            is_ready = round_.stage is not BlendStage.TAKING
+            return [round_.links.link(sender)] if answer and is_ready else []
         return [] if told.stage in ("whole", "void") else [told._replace(stage="void")]
 
     def _joins(self, sender: PeerId, told: Link) -> bool:
@@ -229,17 +221,11 @@ class BelowQuorum:
                 self._tell(peer, [round_.links.link(peer)], round_)
                 self._fetch(round_, peer)
 
-    def _blended(self, event: events.ValuesBlended) -> None:
+    def _ended(self, event: events.ValuesBlended | events.ValuesLost) -> None:
         round_ = self.rounds[event.fragment]
         if round_ and round_.links.mix.round == event.round:
             self.rounds[event.fragment] = None
-            self.mixed += 1
-
-    def _lost(self, event: events.ValuesLost) -> None:
-        """Ends a round whose values were lost: the learner died, or has another version."""
-        round_ = self.rounds[event.fragment]
-        if round_ and round_.links.mix.round == event.round:
-            self.rounds[event.fragment] = None
+            self.mixed += isinstance(event, events.ValuesBlended)
 
     def installed(self, fragment: int) -> None:
         """Forgets the fragment's round, since the learner has received a new state."""

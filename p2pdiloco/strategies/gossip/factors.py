@@ -1,7 +1,4 @@
-"""The pairs of mixes that Factored Gossip DiLoCo names.
-
-The round is in `optim/mixing.py`.
-"""
+"""The pairs of mixes that Factored Gossip DiLoCo names. The round is in `optim/mixing.py`."""
 
 from dataclasses import dataclass
 from typing import Literal

@@ -12,11 +12,7 @@ from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import (
-    Heartbeat,
-    Message,
-    Mixing,
-)
+from p2pdiloco.protocol.wire import Heartbeat, Message, Mixing
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.last_mix import LastMix
 from p2pdiloco.strategies.gossip.rounds import Gossiper, GossipStage

@@ -61,21 +61,9 @@ def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
 
 def remember(node: QuorumState, record: Record, duration_s: float | None) -> None:
     """Adds a committed round to those on the status page."""
-    contributors = tuple(c.peer for c in record.contributors)
-    node.rounds.append(
-        RoundOutcome(
-            record.fragment,
-            record.version,
-            record.term,
-            record.attempt,
-            record.synchronizer,
-            contributors,
-            "merged",
-            record.reason,
-            node.now,
-            duration_s,
-        )
-    )
+    made = record.fragment, record.version, record.term, record.attempt, record.synchronizer
+    peers = tuple(part.peer for part in record.contributors)
+    node.rounds.append(RoundOutcome(*made, peers, "merged", record.reason, node.now, duration_s))
 
 
 def line_of(record: Record) -> str:

@@ -149,33 +149,27 @@ class Round:
         """Returns whom to merge and why. None means to wait, and an empty sequence to give up."""
         num, waiting = self.count_members(self.reports), self.waiting_for
         if self.is_enough(self.reports) and not waiting:
-            return (
-                self._admitted(),
-                f"all invited have answered: {num} of {len(self.invited)} ready",
-            )
+            reason = f"all invited have answered: {num} of {len(self.invited)} ready"
+            return sorted(self.reports), reason
         if self.quorum_at is not None:
             assert self.grace_until is not None
             waited = self.grace_until - self.quorum_at
             if now >= self.grace_until:
-                return self._admitted(), (
+                return sorted(self.reports), (
                     f"quorum {self.quorum} met, {num} of {len(self.invited)} ready "
                     f"when the grace window of {waited:.2f} s closed"
                 )
             left = self.grace_until - now
-            return (
-                None,
-                f"{num}/{len(self.invited)} ready, {left:.2f} s of grace for {len(waiting)} more",
-            )
+            ready = f"{num}/{len(self.invited)} ready"
+            return None, f"{ready}, {left:.2f} s of grace for {len(waiting)} more"
         if not waiting or now >= self.gather_deadline:
             why = next(iter(self.refused.values()), "")
             lack = f"{num} of {self.quorum} needed were ready"
             if num >= self.quorum:
                 lack = "no second member was ready"
             return (), sentence(f"no quorum: {lack}" + (why and f" ({why})"))
-        return (
-            None,
-            f"quorum {num}/{self.quorum}, waiting for {len(waiting)} of {len(self.invited)}",
-        )
+        missing = f"{len(waiting)} of {len(self.invited)}"
+        return None, f"quorum {num}/{self.quorum}, waiting for {missing}"
 
     def close(self, admitted: Sequence[PeerId], reason: str, now: float, pull_s: float) -> None:
         self.stage, self.reason, self.closed = RoundStage.PULLING, reason, now
@@ -192,6 +186,3 @@ class Round:
 
     def pulls_open(self) -> list[PeerId]:
         return [p for p in self.admitted if p not in self.pulled and p not in self.refused]
-
-    def _admitted(self) -> list[PeerId]:
-        return sorted(self.reports)

@@ -426,19 +426,9 @@ class Synchronizer:
         self.node.do(DropRound(round_.id))
         if round_.upstream:  # every group's round ends here, also after a merge
             return
-        self.node.rounds.append(
-            RoundOutcome(
-                round_.id.fragment,
-                round_.id.version,
-                *round_.id.fence,
-                self.node.me,
-                (),
-                "given up",
-                reason,
-                self.node.now,
-                self.node.now - round_.opened,
-            )
-        )
+        now, tried = self.node.now, (round_.id.fragment, round_.id.version, *round_.id.fence)
+        outcome = "given up", reason, now, now - round_.opened
+        self.node.rounds.append(RoundOutcome(*tried, self.node.me, (), *outcome))
         self.node.note(f"{round_.id} is given up: {reason}")
 
 

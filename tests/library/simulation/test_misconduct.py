@@ -4,12 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.wire import Heartbeat, Message, Sighting
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.machine import Conduct
 from p2pdiloco.simulation.misconduct import (
     INFLATION,
-    inventing_members,
     lineages,
     run_framing_trial,
     run_misconduct_trial,
@@ -17,6 +18,15 @@ from p2pdiloco.simulation.misconduct import (
 from p2pdiloco.simulation.order_trials import new_world
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
+
+
+def inventing_members(message: Message) -> Message:
+    """Vouches for fast members that do not exist."""
+    if not isinstance(message, Heartbeat):
+        return message
+    names = (PeerId(f"invented-{index}") for index in range(20))
+    invented = [Sighting(name, 1, message.sequence, True, 16.0) for name in names]
+    return replace(message, sightings=(*message.sightings, *invented))
 
 
 @pytest.mark.parametrize(
