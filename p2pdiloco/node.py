@@ -175,7 +175,7 @@ class Node:
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
-        later = {"proofs": proofs, "confirmed": state.confirmed, "tally": tally}
+        later = {"proofs": proofs, "confirmed": state.end.confirmed, "tally": tally}
         later["several_invites"] = state.has_several_invites
         later["started"] = state.config.wait_for > 0 and not state.awaits_start
         later["read"] = self.dealer.save() if self.dealer else []
@@ -188,7 +188,7 @@ class Node:
 
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
         self.state.has_several_invites = bool(saved.get("several_invites"))
-        self.state.confirmed = list(saved.get("confirmed", ()))
+        self.state.end.confirmed = list(saved.get("confirmed", ()))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
         for packed, reason in saved.get("proofs", ()):
             try:
@@ -229,9 +229,9 @@ class Node:
             case events.LearnerStarted():
                 self._learner_started()
             case events.BatchesSeen(tag):
-                state.batches_tag = tag
+                state.learner.batches_tag = tag
             case events.LoopEnded():
-                state.at_loop_end = state.ledger.totals()
+                state.learner.at_loop_end = state.ledger.totals()
             case events.RecordsFailed():
                 strategy.fetcher.records_failed(event)
             case events.CatchUpFailed():

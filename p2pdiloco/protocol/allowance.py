@@ -44,11 +44,11 @@ class Allowance:
         if node.learner_alive and limit != self._limit:
             self._limit = limit
             node.do(LimitLearner(limit))
-        is_done = left == 0 or node.at_loop_end is not None
-        was_resting, node.is_resting = node.is_resting, is_done and not node.is_ending
-        if node.is_resting or was_resting:
-            node.stepped_at = node.now
-        return node.is_resting != was_resting
+        learner, was_resting = node.learner, node.learner.is_resting
+        learner.is_resting = (left == 0 or learner.at_loop_end is not None) and not node.is_ending
+        if learner.is_resting or was_resting:
+            learner.stepped_at = node.now
+        return learner.is_resting != was_resting
 
     def _tokens_left(self) -> int | None:
         node = self._node

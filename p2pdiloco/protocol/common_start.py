@@ -30,7 +30,7 @@ class CommonStart:
             return False
         if reason := self._reason_to_start():
             node.awaits_start, node.awaited = False, ""
-            node.stepped_at = node.now  # or the first rounds would take the learner for a slow one
+            node.learner.stepped_at = node.now  # or the first rounds would take it for a slow one
             if not node.is_ending:
                 node.do(PauseLearner(False))
                 node.note(f"the wait for the start is over: {reason}")

@@ -66,13 +66,13 @@ class Ending:
         node, is_reached = self.node, self._is_reached()
         if is_reached == node.is_ending:
             return
-        node.ending_since = node.now if is_reached else None
+        node.end.since = node.now if is_reached else None
         node.do(PauseLearner(is_reached))
         node.note("the run has reached its end" if is_reached else "the run goes on")
         self._wait("merging the last work" if is_reached else "")
         if not is_reached:
-            node.confirmed = []
-        node.sealed_by = node.me if node.config.is_observer and node.is_confirmed else None
+            node.end.confirmed = []
+        node.end.sealed_by = node.me if node.config.is_observer and node.is_confirmed else None
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Follows the first peer's seal, or breaks our own for a heavier confirmed model."""
@@ -80,15 +80,15 @@ class Ending:
         if not node.is_ending:
             return
         if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
-            node.sealed_by = None if node.sealed_by == sender else node.sealed_by
+            node.end.sealed_by = None if node.end.sealed_by == sender else node.end.sealed_by
             return
         ours, theirs = rank_of(node.heads), rank_of(heartbeat.heads)
         if sender in node.config.genesis_donors[:1]:
             yields = heartbeat.is_sealed and not (node.is_confirmed and ours > theirs)
-            node.sealed_by = sender if yields else None
+            node.end.sealed_by = sender if yields else None
         is_outdone = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
-        if node.sealed_by == node.me and is_outdone:
-            node.sealed_by = None
+        if node.end.sealed_by == node.me and is_outdone:
+            node.end.sealed_by = None
             self._wait("fetching the newest model")
 
     def beat(self) -> None:
@@ -96,13 +96,13 @@ class Ending:
         node = self.node
         if not node.is_ending:
             return
-        if node.sealed_by and not node.is_alive(node.sealed_by):
-            node.sealed_by = None
+        if node.end.sealed_by and not node.is_alive(node.end.sealed_by):
+            node.end.sealed_by = None
         if not all(r.chain and not (r.distrusted or r.pursuit) for r in node.registers):
-            node.sealed_by = None if node.sealed_by == node.me else node.sealed_by
+            node.end.sealed_by = None if node.end.sealed_by == node.me else node.end.sealed_by
             self._wait("fetching the newest model")
-        elif node.sealed_by == node.me:
-            node.is_drained = True
+        elif node.end.sealed_by == node.me:
+            node.end.is_drained = True
             self._finish()
         elif not self._progress.is_drained:
             self._wait("merging the last work")
@@ -118,18 +118,18 @@ class Ending:
         return end is not None and self._progress.tokens_merged >= end
 
     def _wait(self, explanation: str) -> None:
-        self.is_finished = self.node.is_drained = False
+        self.is_finished = self.node.end.is_drained = False
         self.explanation, self._agreed_at = explanation, None
 
     def _await_agreement(self) -> None:
         node, heads, witnesses = self.node, self.node.heads, self._witnesses()
-        if not node.is_drained:
-            node.is_drained, self._drained_at = True, node.now
+        if not node.end.is_drained:
+            node.end.is_drained, self._drained_at = True, node.now
         waited_s = (node.now - self._drained_at) / node.membership.slowness
         agreeing = sum(h.is_drained and h.heads == heads for h in witnesses)
         if agreeing:
-            node.confirmed = [head.digest for head in heads]
-        behind = len(witnesses) - agreeing + (0 if node.sealed_by else self._num_unheard())
+            node.end.confirmed = [head.digest for head in heads]
+        behind = len(witnesses) - agreeing + (0 if node.end.sealed_by else self._num_unheard())
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
             self.explanation = f"{behind} of the other nodes do not hold the final model yet"
@@ -152,7 +152,7 @@ class Ending:
             node.note(f"the run is finished; {self.explanation}")
         self.is_finished = True
         if node.config.is_observer and node.is_confirmed:
-            node.sealed_by = node.me
+            node.end.sealed_by = node.me
 
     def _witnesses(self) -> list[Heartbeat]:
         """Returns the heartbeats to compare with. Members that leave are not replaced, since in a

@@ -125,17 +125,17 @@ class Heartbeats:
             suspicions=state.evidence.suspicions,
             proofs=tuple(map(tag_of_peer, state.proofs)),
             is_ending=state.is_ending,
-            is_sealed=state.sealed_by == state.me,
-            is_drained=state.is_drained,
+            is_sealed=state.end.sealed_by == state.me,
+            is_drained=state.end.is_drained,
             is_confirmed=state.is_confirmed,
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
-            batches_tag=state.batches_tag,
+            batches_tag=state.learner.batches_tag,
             is_checking=bool(state.trial.fragments),
-            is_resting=state.is_resting,
+            is_resting=state.learner.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
-            refuses_work=state.config.has_protocol_8 and bool(state.why_work_is_refused),
+            refuses_work=state.config.has_protocol_8 and bool(state.trial.refusal),
         )
 
     def _head(self, register: FragmentProgress) -> Head:

@@ -23,11 +23,11 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 
 def learner_started(node: CoreState) -> None:
-    node.learner_alive, node.steering = True, SteerLearner()
+    node.learner_alive, node.learner.steering = True, SteerLearner()
     if node.pauses_learner:
         node.do(PauseLearner(True))
-    if node.amendment != Amendment():
-        node.do(AmendLearner(node.amendment))
+    if node.learner.amendment != Amendment():
+        node.do(AmendLearner(node.learner.amendment))
     for register in node.registers:
         if register.chain and not register.pursuit:
             hand_over(node, register)
@@ -49,8 +49,8 @@ def follow_amendments(node: CoreState) -> None:
     if node.orders and node.orders.orders:
         version = max(register.version for register in node.registers)
         amendment = amendment_of(node.orders.amendment_for(version))
-        if amendment != node.amendment:
-            node.amendment = amendment
+        if amendment != node.learner.amendment:
+            node.learner.amendment = amendment
             node.do(AmendLearner(amendment))
 
 
@@ -66,7 +66,7 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
         node.step_s += STEP_SMOOTHING * (event.step_s - node.step_s)
     else:
         node.step_s = event.step_s
-    node.stepped_at = node.now
+    node.learner.stepped_at = node.now
     node.tokens_per_s = event.tokens / (event.steps * event.step_s) if event.step_s else 0.0
     if event.tokens_per_s is not None:
         node.tokens_per_s = event.tokens_per_s
@@ -77,7 +77,7 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
 
 def mark_stopped(node: CoreState, reason: str) -> None:
     node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
-    node.batches_tag, node.at_loop_end = 0, None
+    node.learner.batches_tag, node.learner.at_loop_end = 0, None
     node.note(f"the learner stopped: {reason}")
 
 

@@ -18,14 +18,14 @@ PATIENCE_S = 60.0
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     """Updates whether the learner is stalled; call it after each event. `is_held` says that the
     learner is made to wait. One that rests must still take in the merges."""
-    rests = node.is_resting and all(r.installed == r.version for r in node.registers)
+    rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
     if is_held or rests or _shows_life(node, event):
-        node.active_at = node.now
-    was_still, node.stands_still = node.stands_still, _stands_still(node)
-    if node.stands_still and not was_still:
-        node.step_s_before, node.step_s, node.tokens_per_s = node.step_s, 0.0, 0.0
-    elif was_still and not node.stands_still and node.learner_alive:
-        node.step_s = node.step_s or node.step_s_before
+        node.standstill.active_at = node.now
+    was_still, node.standstill.is_stalled = node.standstill.is_stalled, _stands_still(node)
+    if node.standstill.is_stalled and not was_still:
+        node.standstill.step_s_before, node.step_s, node.tokens_per_s = node.step_s, 0.0, 0.0
+    elif was_still and not node.standstill.is_stalled and node.learner_alive:
+        node.step_s = node.step_s or node.standstill.step_s_before
 
 
 def _shows_life(node: CoreState, event: events.Event) -> bool:
@@ -39,10 +39,10 @@ def _stands_still(node: CoreState) -> bool:
     """Whether the learner is stalled. In an rl run it may wait for as long as its rollouts take."""
     if not node.learner_alive or node.settling or node.config.rolls_out:
         return False
-    step_s = node.step_s_before if node.stands_still else node.step_s
+    step_s = node.standstill.step_s_before if node.standstill.is_stalled else node.step_s
     least_s = STILL_MIN_S if node.plan else STILL_MIN_FIXED_S
-    limit_s = max(least_s, STILL_STEPS * node.steering.batch_factor * step_s)
-    still_at = node.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
-    if node.ending_since is None:
+    limit_s = max(least_s, STILL_STEPS * node.learner.steering.batch_factor * step_s)
+    still_at = node.standstill.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
+    if node.end.since is None:
         return node.now > still_at
-    return node.ending_since > still_at and node.now > still_at + PATIENCE_S
+    return node.end.since > still_at and node.now > still_at + PATIENCE_S

@@ -171,11 +171,52 @@ class Trial:
     """The fragments whose lone work has yet to be fetched."""
     is_put_off: bool = False
     """Whether the check waits for this node's learner, which is paused, idle or starting."""
+    refusal: str = ""
+    """Why this node last refused lone work, until it takes that, or a witnessed merge."""
 
     @property
     def fragments(self) -> set[int]:
         """The fragments on trial, which take no part in rounds."""
         return self.heads.keys() | self.awaited
+
+
+@dataclass
+class LearnerView:
+    """What the core knows of its learner and has told it, mostly by way of `learner.py`."""
+
+    stepped_at: float = float("-inf")
+    is_resting: bool = False
+    """Whether it has used its `Allowance` or ended its loop, and waits for a merge."""
+    batches_tag: int = 0
+    """A digest of the first batches of an attached script; 0 if there is none."""
+    at_loop_end: Totals | None = None
+    """The ledger after an attached script's last step, until that script has left."""
+    amendment: Amendment = field(default_factory=Amendment)
+    steering: SteerLearner = field(default_factory=SteerLearner)
+    run_tokens: float = 0.0
+    """The progress that its rates follow: the merged tokens, and an estimate of those under way."""
+
+
+@dataclass
+class Standstill:
+    """Whether the learner is stalled, and its last sign of life. `standstill.py` keeps it."""
+
+    is_stalled: bool = False
+    active_at: float = 0.0
+    step_s_before: float = 0.0
+
+
+@dataclass
+class RunEnd:
+    """How far this node is in ending the run. `Ending` keeps it."""
+
+    since: float | None = None
+    is_drained: bool = False
+    """Whether the last work is merged, and no better model than ours is known."""
+    confirmed: list[str] = field(default_factory=list)
+    """The digests of the heads that another node was last seen to end with."""
+    sealed_by: PeerId | None = None
+    """The first peer, once it holds the final model. No other peer is followed then."""
 
 
 Lease = tuple[PeerId | None, int, int]
@@ -184,7 +225,7 @@ Lease = tuple[PeerId | None, int, int]
 
 @dataclass
 class CoreState:
-    """All times are monotonic seconds."""
+    """The state that a node's parts share. All times are monotonic seconds."""
 
     config: NodeConfig
     signer: Signer
@@ -218,59 +259,39 @@ class CoreState:
     """The wall clock's seconds since 1970, less `now`."""
     plan: RoundPlan | None = None
     """The period and density of an adaptive run, from the first step of any learner on."""
-    stepped_at: float = float("-inf")
-    stands_still: bool = False
-    active_at: float = 0.0
-    step_s_before: float = 0.0
-    """These three are kept by `standstill.py`."""
-    trial: Trial = field(default_factory=Trial)
-    aside_until: float = float("-inf")
-    why_work_is_refused: str = ""
-    """Why this node last refused lone work, until it takes that, or a witnessed merge."""
-    batches_tag: int = 0
-    """A digest of the first batches of an attached script; 0 if there is none."""
     orders: OrderLog | None = None
     """The owner's orders; None in a run that takes none."""
+    learner: LearnerView = field(default_factory=LearnerView)
+    standstill: Standstill = field(default_factory=Standstill)
+    trial: Trial = field(default_factory=Trial)
+    end: RunEnd = field(default_factory=RunEnd)
+
+    # Kept by `verdicts.py` and the auditor.
     evidence: Evidence = field(default_factory=Evidence)
     faulty: dict[PeerId, Accusation] = field(default_factory=dict)
-    """The members that are taken to be faulty, which may include this node. Every key of a named
-    invite is listed."""
-    audits: Counter[str] = field(default_factory=Counter)
-    """This node's audits by outcome: right, false or failed."""
-    awaits_start: bool = False
-    awaited: str = ""
-    """A sentence on who is waited for. These two are kept by `common_start.py`."""
-    is_resting: bool = False
-    """Whether the learner has used its `Allowance` or ended its loop, and waits for a merge."""
-    at_loop_end: Totals | None = None
-    """The ledger after an attached script's last step, until that script has left."""
-    ending_since: float | None = None
-    """When this node stopped its learner for the end of the run."""
-    is_drained: bool = False
-    """Whether the last work is merged, and no better model than ours is known."""
-    confirmed: list[str] = field(default_factory=list)
-    """The digests of the heads that another node was last seen to end with."""
-    sealed_by: PeerId | None = None
-    """The first peer, once it holds the final model. No other peer is followed then."""
+    """The keys that are taken to be faulty, which may include ours; all of a named invite."""
     proofs: dict[PeerId, Record] = field(default_factory=dict)
     """For each member that is proven faulty, a false record that it has signed."""
-    going_back: set[int] = field(default_factory=set)
-    """The fragments that have yet to reach a lineage that obeys the owner's rollback."""
-    amendment: Amendment = field(default_factory=Amendment)
-    """The amendment whose inner learning rates are in force."""
-    steering: SteerLearner = field(default_factory=SteerLearner)
-    """What the running learner was last told."""
-    tokens_trained: float = 0.0
-    """In a run that steers its learners: the merged tokens, and an estimate of those on their way.
-    """
-    reading: Reading | None = None
-    """What heartbeats say of the data that is dealt out."""
-    tally: Tally = field(default_factory=Tally)
-    """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
+    audits: Counter[str] = field(default_factory=Counter)
+    """This node's audits by outcome: right, false or failed."""
+
+    # Kept by `invites.py`.
     credentials: dict[PeerId, Credential] = field(default_factory=dict)
-    """In a run that counts by invite: those of the other nodes, kept by `invites.py`."""
     has_several_invites: bool = False
     """Whether two invites besides the owner's were ever seen. Until then every key counts."""
+
+    # Kept by `CommonStart`.
+    awaits_start: bool = False
+    awaited: str = ""
+    """A sentence on who is waited for."""
+
+    # Kept by the strategy, and `reading` by the dealer.
+    aside_until: float = float("-inf")
+    going_back: set[int] = field(default_factory=set)
+    """The fragments that have yet to reach a lineage that obeys the owner's rollback."""
+    tally: Tally = field(default_factory=Tally)
+    """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
+    reading: Reading | None = None
 
     def __post_init__(self) -> None:
         if self.config.by_invite:
@@ -283,11 +304,11 @@ class CoreState:
     @property
     def is_confirmed(self) -> bool:
         """Whether another node was seen to end with the model that we hold."""
-        return self.is_ending and self.confirmed == [head.digest for head in self.heads]
+        return self.is_ending and self.end.confirmed == [head.digest for head in self.heads]
 
     @property
     def is_ending(self) -> bool:
-        return self.ending_since is not None
+        return self.end.since is not None
 
     @property
     def is_loaded(self) -> bool:
@@ -396,7 +417,7 @@ class CoreState:
         return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
-        return self.cooled_down(peer) and self.sealed_by in (None, peer)
+        return self.cooled_down(peer) and self.end.sealed_by in (None, peer)
 
     def may_ask(self, peer: PeerId) -> bool:
         return self.may_follow(peer) and self.unhelpful.over(peer, self.now)

@@ -21,16 +21,16 @@ def decay_at(tokens: float, end_tokens: int | None) -> float:
 
 
 def steer(node: CoreState, tokens_merged: int) -> None:
-    """Updates `node.tokens_trained`, and tells the learner what has changed."""
+    """Updates `node.learner.run_tokens`, and tells the learner what has changed."""
     if not (node.config.decays or node.config.autoscales):
         return
-    node.tokens_trained = tokens_merged + _tokens_unmerged(node)
-    decay = decay_at(node.tokens_trained, node.end_tokens) if node.config.decays else 1.0
+    node.learner.run_tokens = tokens_merged + _tokens_unmerged(node)
+    decay = decay_at(node.learner.run_tokens, node.end_tokens) if node.config.decays else 1.0
     wanted = SteerLearner(decay)
     if node.config.autoscales and node.plan:
         wanted = SteerLearner(decay * node.plan.rate_factor, node.plan.batch_factor)
-    if node.learner_alive and wanted != node.steering:
-        node.steering = wanted
+    if node.learner_alive and wanted != node.learner.steering:
+        node.learner.steering = wanted
         node.do(wanted)
 
 

@@ -33,7 +33,7 @@ class ScriptAdvice:
         """Returns how long the script should stay, or None until its loop has ended. The last steps
         count as merged if most of them are, since any round may lose some work in flight."""
         node = self._node
-        if (before := node.at_loop_end) is None:
+        if (before := node.learner.at_loop_end) is None:
             return None
         is_pending = any(node.ledger.pending)
         if not (is_pending or self._last_versions):
@@ -68,12 +68,12 @@ class ScriptAdvice:
 
     def _findings(self) -> Iterator[tuple[str, str]]:
         node = self._node
-        heard = node.membership.recent_heartbeats(node.now) if node.batches_tag else []
-        if twins := [m.name for m, h in heard if h.batches_tag == node.batches_tag]:
+        heard = node.membership.recent_heartbeats(node.now) if node.learner.batches_tag else []
+        if twins := [m.name for m, h in heard if h.batches_tag == node.learner.batches_tag]:
             yield "twin", _SAME_BATCHES.format(name=twins[0])
         if accusation := node.faulty.get(node.me):
             yield "named", f"the others leave this script's steps out: {accusation.reason}"
-        if node.stands_still or node.is_ending or not node.step_s:
+        if node.standstill.is_stalled or node.is_ending or not node.step_s:
             self._since, self._before = node.now, node.ledger.totals()
         if node.now - self._since > self._window_s():
             totals = node.ledger.totals()

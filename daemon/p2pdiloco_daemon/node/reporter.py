@@ -208,7 +208,7 @@ class Reporter:
             activity=self._training(learner, num_ready) if learner else self._following(),
             activity_alone=self.node.strategy.describe_alone(),
             is_faulty=state.me in state.faulty,
-            why_work_is_refused=state.why_work_is_refused,
+            why_work_is_refused=state.trial.refusal,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
             rollouts_death=self.rollouts.death if self.rollouts else None,
@@ -299,7 +299,7 @@ class Reporter:
         if state.plan is None:
             return None
         decays = state.config.decays and state.end_tokens
-        decay = decay_at(state.tokens_trained, state.end_tokens) if decays else None
+        decay = decay_at(state.learner.run_tokens, state.end_tokens) if decays else None
         return view.Plan.of(state.plan, state.step_s, scales=state.config.autoscales, decay=decay)
 
     def _pacing(self) -> view.Pacing:

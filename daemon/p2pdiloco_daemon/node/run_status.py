@@ -89,7 +89,8 @@ def orders(state: CoreState, label: Label, unit: str = "token") -> list[whole_ru
 def learning_rates(
     state: CoreState, spec: RunSpec, is_script: bool = False
 ) -> whole_run.LearningRates:
-    amended, newest = state.amendment, state.orders.amendment if state.orders else Amendment()
+    amended = state.learner.amendment
+    newest = state.orders.amendment if state.orders else Amendment()
     source = "the owner's amendment" if _rates_in(amended) else "the run spec"
     if _rates_in(newest) != _rates_in(amended):
         source += f", until version {newest.from_version}"

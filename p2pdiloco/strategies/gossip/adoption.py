@@ -38,7 +38,7 @@ class Adoption:
         }
         ours = (node.is_confirmed, rank_of(node.heads), node.heads)
         best = max(offers.values(), default=ours)
-        if best[2] == node.heads or (best < ours and not node.sealed_by):
+        if best[2] == node.heads or (best < ours and not node.end.sealed_by):
             return None
         return best[2], [peer for peer, offer in offers.items() if offer[2] == best[2]]
 

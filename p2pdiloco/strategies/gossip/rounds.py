@@ -105,9 +105,9 @@ class Gossiper:
     def has_last_work(self) -> bool:
         """At the end of the run: whether a round has yet to take in steps of ours."""
         node = self.node
-        if node.stands_still:
+        if node.standstill.is_stalled:
             return False
-        is_late = node.ending_since is None or node.now > node.ending_since + LAST_ROUND_S
+        is_late = node.end.since is None or node.now > node.end.since + LAST_ROUND_S
         return self.is_busy or (not is_late and any(map(node.local_steps, node.registers)))
 
     @property
@@ -286,9 +286,9 @@ class Gossiper:
         first."""
         node, p = self.node, register.index
         mine, due = node.local_steps(register), node.window(register).opens
-        if not mine or node.settling or node.stands_still or not node.learner_alive:
+        if not mine or node.settling or node.standstill.is_stalled or not node.learner_alive:
             return False
-        done, ahead = [mine >= due or node.is_resting], [False]
+        done, ahead = [mine >= due or node.learner.is_resting], [False]
         for member, heartbeat in node.membership.ready(node.now):
             if heartbeat.step_s > 0 and node.cooled_down(member.peer):
                 head = heartbeat.heads[p]
@@ -308,9 +308,9 @@ class Gossiper:
     def _all_stopped(self) -> bool:
         """Whether every member could take part in a last round, or has had the time to."""
         node = self.node
-        if node.ending_since is None:
+        if node.end.since is None:
             return False
-        is_late = node.now > node.ending_since + PATIENCE_S
+        is_late = node.now > node.end.since + PATIENCE_S
         return is_late or all(h.is_ending for _, h in node.membership.ready(node.now))
 
     def _is_past_own_pace(self, mine: int, due: int) -> bool:

@@ -51,7 +51,7 @@ class GossipState(CoreState):
         """Returns the swarm's size and the run's length. A run without an end counts as half
         done."""
         speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
-        tokens = self.end_tokens or 2 * self.tokens_trained
+        tokens = self.end_tokens or 2 * self.learner.run_tokens
         return Scale(
             num_members=num_members,
             effective_members=num_members,

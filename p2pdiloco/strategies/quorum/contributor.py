@@ -124,7 +124,7 @@ def _reason_not_to_offer(
         return "the fragment has had its last merge"
     if not node.learner_alive:
         return "the learner is not running"
-    if node.stands_still and not node.is_slow:  # a slow one offers its last snapshot
+    if node.standstill.is_stalled and not node.is_slow:  # a slow one offers its last snapshot
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # its first step would be overwritten
     if (node.is_slow or is_too_late) and register.installed != register.version:
@@ -145,7 +145,7 @@ def decline(
     """Declines the round. A slow learner, or one with an empty share of rollouts, still signs it as
     a witness if `parent` is our head."""
     register, witness = node.registers[round_id.fragment], None
-    is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.stands_still
+    is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.standstill.is_stalled
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
@@ -169,7 +169,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     offer = register.offer
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
         resume_for_last_step(node)
-        has_stopped = node.is_ending or node.is_resting
+        has_stopped = node.is_ending or node.learner.is_resting
         if has_stopped and not (register.steps or node.lacks_last_step(register)):
             failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
             return
@@ -177,7 +177,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
         density = node.density(
             register.index, is_dense=offer.is_dense and node.ends_dense(register)
         )
-        at_once = node.is_slow and not node.is_resting
+        at_once = node.is_slow and not node.learner.is_resting
         node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 

@@ -60,7 +60,7 @@ class Follower(StateFetcher):
         register.revert = revert
         self._distrust(register)
         register.asked = None
-        self.ask(register, self.check.rival or self.node.sealed_by or self.node.me)
+        self.ask(register, self.check.rival or self.node.end.sealed_by or self.node.me)
 
     # ---------------------------------------------------------------- learning of newer versions
 

@@ -108,7 +108,7 @@ class ModelCheck:
             is_lone = page.peer == self.rival and lone_work.find(node, register, records)
             if not is_lone:
                 return (), "another member's lone work is being tried"
-        if not node.config.by_invite or page.peer in (node.me, node.sealed_by):
+        if not node.config.by_invite or page.peer in (node.me, node.end.sealed_by):
             return records, ""
         if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
@@ -237,8 +237,8 @@ class ModelCheck:
     def poll(self, beats: bool) -> None:
         if self.is_busy:
             self._advance(beats)
-        if self.node.why_work_is_refused and self._witnessed > self._refused_at:
-            self.node.why_work_is_refused = ""
+        if self._trial.refusal and self._witnessed > self._refused_at:
+            self._trial.refusal = ""
         is_due = self._score_at is not None
         self._trial.is_put_off = is_due and not self._can_score
 
@@ -266,7 +266,7 @@ class ModelCheck:
         """Whether to abandon the trial: the first peer has sealed our model, the owner has ordered
         a rollback, or the work of a trial that was put off is no longer on offer."""
         node = self.node
-        sealer = node.membership.members.get(node.sealed_by) if node.sealed_by else None
+        sealer = node.membership.members.get(node.end.sealed_by) if node.end.sealed_by else None
         if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
             return True
         if beats and self.stage is Stage.PREPARING and self._trial.is_put_off:
@@ -342,7 +342,7 @@ class ModelCheck:
     @property
     def _can_score(self) -> bool:
         node = self.node
-        is_awake = node.is_ending or not node.stands_still
+        is_awake = node.is_ending or not node.standstill.is_stalled
         needs_learner = node.config.has_held_out and not node.config.is_observer
         return not needs_learner or (node.learner_alive and is_awake)
 
@@ -379,13 +379,13 @@ class ModelCheck:
             self._return("the other member's lone work is no better than ours")
             return
         if before is None or after is None or not math.isfinite(before):
-            self.node.why_work_is_refused = ""
+            self._trial.refusal = ""
             self._end()
             return
         rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
-            self._rise, self.node.why_work_is_refused = rise, ""
+            self._rise, self._trial.refusal = rise, ""
             self._yielded_at = self._witnessed if self.rival else self._yielded_at
             for invite in self._makers:
                 if self.node.refused_work.over(invite, self.node.now):
@@ -408,7 +408,7 @@ class ModelCheck:
         self._show_refusal(self._work, sentence(reason))
 
     def _show_refusal(self, work: str, reason: str) -> None:
-        self.node.why_work_is_refused = f"{work} is refused: {reason}"
+        self._trial.refusal = f"{work} is refused: {reason}"
         self._refused_at = self._witnessed
 
     @property

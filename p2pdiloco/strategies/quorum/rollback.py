@@ -49,7 +49,7 @@ class Rollbacks:
         for register in [r for r in self._unreviewed.values() if not r.pursuit]:
             del self._unreviewed[register.index]
             version = first_false(node, register.chain.records) if register.chain else None
-            if version and not node.sealed_by:
+            if version and not node.end.sealed_by:
                 self.begin(register, version, f"a faulty member made v{version}")
         for register in node.registers if beats else ():
             if register.chain and not register.pursuit:
@@ -59,7 +59,7 @@ class Rollbacks:
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Reverts our lineages where they outweigh the model that the first peer has sealed."""
         node = self.node
-        if sender != node.sealed_by:
+        if sender != node.end.sealed_by:
             return
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
@@ -84,7 +84,7 @@ class Rollbacks:
             node.note(f"fragment {register.index} goes on as it is: nobody has an earlier state")
 
     def _check_usurped(self, register: QuorumRegister, chain: Chain) -> None:
-        if self.node.sealed_by or not is_usurped(self.node, chain.records):
+        if self.node.end.sealed_by or not is_usurped(self.node, chain.records):
             self._usurped.discard(register.index)
         elif register.index not in self._usurped:
             self._usurped.add(register.index)
@@ -117,8 +117,8 @@ def sound_part(
     chain, revert = register.chain, register.revert
     if (records := ordered_part(node, register.index, page.records)) is None:
         return None
-    if node.sealed_by:
-        return records if page.peer == node.sealed_by else None
+    if node.end.sealed_by:
+        return records if page.peer == node.end.sealed_by else None
     if page.peer != node.me and page.peer in node.faulty:
         return None
     if not node.faulty or chain is None:

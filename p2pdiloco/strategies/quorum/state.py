@@ -126,7 +126,7 @@ class QuorumState(CoreState):
         num_members = self.count_members(self.ready_peers) + self.ready
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
-        tokens = self.end_tokens or 2 * self.tokens_trained
+        tokens = self.end_tokens or 2 * self.learner.run_tokens
         return adaptive.Scale(
             num_members=max(1, num_members),
             effective_members=max(map(scaling.effective_members, merged), default=1.0),
@@ -164,7 +164,7 @@ class QuorumState(CoreState):
 
     def _is_at_end(self) -> bool:
         """Whether the learners have trained the run's tokens, which may not be merged yet."""
-        return self.end_tokens is not None and self.tokens_trained >= self.end_tokens
+        return self.end_tokens is not None and self.learner.run_tokens >= self.end_tokens
 
     @property
     def last_merge_s(self) -> float:
@@ -195,9 +195,10 @@ class QuorumState(CoreState):
         """Whether rounds take this learner's last snapshot instead of waiting for its next."""
         if self.plan is None or self.is_ending or self.config.rolls_out:
             return False
-        update_s = self.steering.batch_factor * self.step_s
-        is_stalled = self.now - self.stepped_at > max(STALLED_MIN_S, STALLED_STEPS * update_s)
-        return is_stalled or bool(self.at_loop_end) or self.step_s > self.plan.slow_step_s
+        update_s = self.learner.steering.batch_factor * self.step_s
+        idle_s = self.now - self.learner.stepped_at
+        is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * update_s)
+        return is_stalled or bool(self.learner.at_loop_end) or self.step_s > self.plan.slow_step_s
 
     def share_to_keep(self, register: QuorumRegister) -> float:
         """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
@@ -232,16 +233,16 @@ class QuorumState(CoreState):
         if not self.is_ending:
             return False
         is_named = self.orders and self.rollback and self.orders.has_final_rollback
-        return bool(self.sealed_by or is_named or (head and head.is_final))
+        return bool(self.end.sealed_by or is_named or (head and head.is_final))
 
     def has_last_work(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> bool:
         """At the end of the run: whether some learner has steps that a merge should take in."""
-        if self.ending_since is None or self.is_closed(register):
+        if self.end.since is None or self.is_closed(register):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
-        is_late = self.now > self.ending_since + drain_s
+        is_late = self.now > self.end.since + drain_s
         holds_rest = self.learner_alive and register.version > 0 and self.ends_dense(register)
         learners = self._learners(register, ready)
         return not is_late and any(steps or holds_rest for steps, _, _ in learners)
@@ -268,10 +269,10 @@ class QuorumState(CoreState):
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> bool:
         """Whether every member could answer a last round, or has had the time to."""
-        assert self.ending_since is not None
+        assert self.end.since is not None
         p, version = register.index, register.version
         stopped = all(h.is_ending and h.heads[p].version == version for _, h in ready)
-        return stopped or self.now > self.ending_since + self.gather_s()
+        return stopped or self.now > self.end.since + self.gather_s()
 
     def renew(self, beats: bool) -> bool:
         """Applies membership changes to the election, and returns whether there were any.
@@ -395,16 +396,17 @@ class QuorumState(CoreState):
         if self.end_tokens and self.has_reached_end(register):
             return False
         resting = [h for _, h in ready if h.is_resting]
-        if not (self._is_at_end() or self.is_resting or resting):
+        if not (self._is_at_end() or self.learner.is_resting or resting):
             return False
         steps = [num for num, _ in self.learners(register, ready)]
         if self._is_at_end() and schedule.has_median_done(steps, 1):
             return True
         speeds = [self.tokens_per_s, *(h.tokens_per_s for _, h in ready)]
-        idle = self.is_resting * self.tokens_per_s + sum(h.tokens_per_s for h in resting)
+        idle = self.learner.is_resting * self.tokens_per_s + sum(h.tokens_per_s for h in resting)
         stepping = self.learners(register, [(m, h) for m, h in ready if not h.is_resting])
         opens = self.window(register).opens
-        are_done = all(num >= opens for num, _ in stepping[self.is_resting :])  # ours comes first
+        others = stepping[self.learner.is_resting :]  # ours comes first
+        are_done = all(num >= opens for num, _ in others)
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:

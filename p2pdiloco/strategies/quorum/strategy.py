@@ -58,7 +58,7 @@ class QuorumStrategy(Strategy):
     def is_drained(self) -> bool:
         state = self.state
         ready = state.membership.ready(state.now)
-        if state.sealed_by:
+        if state.end.sealed_by:
             return not self.fetcher.check.is_busy
         is_checking = self.fetcher.auditor.is_busy or self.fetcher.check.is_busy
         return not is_checking and not any(

@@ -147,7 +147,7 @@ class Synchronizer:
             self.explanation = f"{open_rounds} rounds are open, as many as tau allows"
             return
         launched_at, floor_s = self.timing.launch_spacing(len(self.owned))
-        if node.now < launched_at + floor_s and not (node.is_ending or node.at_loop_end):
+        if node.now < launched_at + floor_s and not (node.is_ending or node.learner.at_loop_end):
             self.explanation = f"launches are at least {floor_s:.2f} s apart"
             return
         free = [

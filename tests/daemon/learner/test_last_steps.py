@@ -33,7 +33,7 @@ def end(world: World, *scripts: Machine) -> list[bool]:
         world.run(world.now + 0.01)
     for machine in scripts:
         world.handle(machine, LoopEnded())
-        assert machine.node.state.at_loop_end.pending
+        assert machine.node.state.learner.at_loop_end.pending
     advice = {machine.name: ScriptAdvice(machine.node.state) for machine in scripts}
     began, verdicts = world.now, dict[str, bool]()
     while staying := [machine for machine in scripts if machine.name not in verdicts]:
@@ -97,7 +97,7 @@ def test_they_are_merged_after_a_long_evaluation() -> None:
     (script,) = world.learners
     world.training.limit(script, 0)
     world.run(40)
-    assert script.node.state.stands_still and end(world, script) == [True]
+    assert script.node.state.standstill.is_stalled and end(world, script) == [True]
 
 
 def test_the_wait_ends_unmerged_if_the_quorum_needs_a_partner_that_hangs() -> None:

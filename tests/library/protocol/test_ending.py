@@ -60,9 +60,9 @@ def test_only_the_first_peer_can_seal() -> None:
     script = ending(B)
     script.now += 0.1
     script.beat(B, is_sealed=True, **DONE)
-    assert script.node.state.sealed_by is None
+    assert script.node.state.end.sealed_by is None
     script.beat(BOOT, is_sealed=True, **DONE)
-    assert script.node.state.sealed_by == BOOT
+    assert script.node.state.end.sealed_by == BOOT
 
 
 def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:

@@ -36,7 +36,7 @@ def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(ki
     world, members = waiting(kind)
     assert steps_after(0, world, members) == [0, 0, 0, 0]
     for state in (machine.node.state for machine in world.up):
-        assert not (state.stands_still or state.faulty or state.rounds or state.refusals)
+        assert not (state.standstill.is_stalled or state.faulty or state.rounds or state.refusals)
         assert not any(register.fence > (0, 0) for register in state.registers)
     world.start(members[2])
     while not members[2].learner.steps_total:

@@ -121,7 +121,7 @@ def test_a_first_peer_that_missed_the_end_gives_up_its_older_model(strategy: str
     assert final == other
     world.owner.issue(Finish())
     world.run(until=175.0)
-    assert world.node(GENESIS_DONOR).state.sealed_by and world.final_models[FIRST] != final
+    assert world.node(GENESIS_DONOR).state.end.sealed_by and world.final_models[FIRST] != final
     world.start(world.machines[PeerId("machine-001")])
     world.run(until=200.0)
     assert world.machines[GENESIS_DONOR].replica == final

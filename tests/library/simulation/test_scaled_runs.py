@@ -35,7 +35,7 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
     world.run(15)
     node, other = world.up[0].node.state, world.up[1].name
     register = next(r for r in node.registers if r.steps and r.installed == r.version)
-    node.ending_since, register.offer, version = node.now, None, register.version + 1
+    node.end.since, register.offer, version = node.now, None, register.version + 1
     round_id = RoundId(
         register.index, version, election.term_of(version, node.config.term_merges), 9
     )

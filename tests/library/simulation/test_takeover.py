@@ -125,12 +125,12 @@ def test_a_refusal_is_shown_until_two_members_merge() -> None:
     (first_peer,) = (world.node(m.name).state for m in world.up if m.is_observer)
     Forger(world, alone, ATTACKS[1]).begin()
     world.run(until=90.0)
-    assert "the held-out loss went from" in first_peer.why_work_is_refused
+    assert "the held-out loss went from" in first_peer.trial.refusal
     world.crash(alone)
     for machine in others:
         world.start(machine)
     world.run(until=130.0)
-    assert not first_peer.why_work_is_refused
+    assert not first_peer.trial.refusal
 
 
 def test_the_first_peer_scores_a_lone_member_for_a_tenth_of_the_time(
@@ -217,7 +217,7 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     world.start(other)
     world.run(until=135.0)
     assert not is_ruined(world, other) and (lone <= digests(world, other)) != is_ruinous
-    assert bool(world.node(other.name).state.why_work_is_refused) == is_ruinous
+    assert bool(world.node(other.name).state.trial.refusal) == is_ruinous
 
 
 def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None:

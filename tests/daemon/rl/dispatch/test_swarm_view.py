@@ -33,7 +33,7 @@ def test_at_the_end_of_the_run_nobody_dispatches_and_no_share_is_awaited() -> No
     script = training(B, version=2)
     view = view_of(script)
     assert view.dispatcher and A in view.learners()
-    script.node.state.ending_since = script.now
+    script.node.state.end.since = script.now
     assert view.dispatcher is None and A not in view.learners()
 
 

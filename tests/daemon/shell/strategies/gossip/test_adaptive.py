@@ -111,7 +111,9 @@ def test_the_estimate_of_progress_follows_the_tokens_that_all_have_trained(tmp_p
         for _ in range(10):
             await swarm.train(0.7)
             trained = TOKENS_PER_STEP * sum(trainer.num_steps for trainer in trainers)
-            assert swarm.shells["anna"].node.state.tokens_trained == pytest.approx(trained, rel=0.1)
+            assert swarm.shells["anna"].node.state.learner.run_tokens == pytest.approx(
+                trained, rel=0.1
+            )
 
     swarm.play(scenario)
 
