@@ -163,7 +163,8 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     pace_s = pace_of(measured.steps_s)
     least_s = least.inner_steps * pace_s
     period_s, period_reason = least_s, "the fewest steps that the run allows"
-    budget = _budget(least, payloads, measured)
+    fills_links = measured.scale and payloads.density and measured.uplinks
+    budget = _budget_of(least, payloads, measured) if fills_links else None
     if least.slack_steps:
         period_reason = "fixed, because the run paces its merges"
     else:
@@ -230,12 +231,6 @@ def slowest_awaited(measured: Measurements) -> float:
     if not measured.uplinks:
         return UPLINK_ASSUMED
     return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
-
-
-def _budget(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget | None:
-    if not (measured.scale and payloads.density and measured.uplinks):
-        return None
-    return _budget_of(least, payloads, measured)
 
 
 def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget:
@@ -311,10 +306,8 @@ def _density(
     while density / 2 >= DENSITY_MIN and payloads.num_bytes(density) > room:
         density, reason = density / 2, f"lowered to fit this uplink of {mbit_s_of(uplink)}"
     while 2 * density <= DENSITY_MAX and payloads.num_bytes(2 * density) <= spare:
-        density, reason = (
-            2 * density,
-            f"raised, because this uplink of {mbit_s_of(uplink)} has room",
-        )
+        density *= 2
+        reason = f"raised, because this uplink of {mbit_s_of(uplink)} has room"
     return density, reason
 
 

@@ -65,13 +65,12 @@ def payloads_of(spec: RunSpec) -> Payloads:
     assert spec.genesis
     density = spec.sync.density if spec.sync.wire == "sparse" else None
     first, *_ = fragments = fragments_of(spec)
+    dense_bytes = sum(expected_bytes(p.size, spec.sync.wire) for p in fragments)
     return Payloads(
         num_values=spec.genesis.num_parameters,
         density=density,
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
         largest_share=max(p.size for p in fragments) / sum(p.size for p in fragments),
-        dense_bytes=0
-        if density
-        else sum(expected_bytes(p.size, spec.sync.wire) for p in fragments),
+        dense_bytes=0 if density else dense_bytes,
         rules=spec.sync.rules,
     )

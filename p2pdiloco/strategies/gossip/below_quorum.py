@@ -153,20 +153,13 @@ class BelowQuorum:
         register, first = self.node.registers[told.fragment], self._next_round[told.fragment]
         near = first <= told.round < first + ROUNDS_LEAP_MAX
         here = register.installed == register.version and self.node.learner_alive
-        return (
-            self.active
-            and near
-            and here
-            and register.steps > self._mixed_at[told.fragment]
-            and self._has_same_anchor(register, sender)
-        )
+        has_stepped = register.steps > self._mixed_at[told.fragment]
+        is_ready = self.active and near and here and has_stepped
+        return is_ready and self._has_same_anchor(register, sender)
 
     def _fetch(self, round_: LocalRound, peer: PeerId) -> None:
-        if (
-            round_.stage is BlendStage.SWAPPING
-            and round_.links.wants(peer)
-            and self.node.may_ask(peer)
-        ):
+        is_swapping = round_.stage is BlendStage.SWAPPING
+        if is_swapping and round_.links.wants(peer) and self.node.may_ask(peer):
             round_.links.ask(peer)
             self.node.do(FetchMix(round_.links.mix, peer))
 

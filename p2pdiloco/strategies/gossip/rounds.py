@@ -418,16 +418,9 @@ class Gossiper:
         round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
         round_.closed_at, orders = self.node.now, self.node.orders
         amendment = amendment_of(orders.amendment_for(round_.next_version) if orders else None)
-        self.node.do(
-            FinishRound(
-                register.index,
-                round_.round,
-                round_.next_version,
-                round_.starts.whole(),
-                round_.outers.whole() if round_.outers else None,
-                rate or amendment.outer_learning_rate,
-            )
-        )
+        rows = round_.starts.whole(), round_.outers.whole() if round_.outers else None
+        rate = rate or amendment.outer_learning_rate
+        self.node.do(FinishRound(register.index, round_.round, round_.next_version, *rows, rate))
 
     def _next_version(self, register: FragmentProgress) -> int:
         """Returns the next round, or that of the median member if we are behind."""

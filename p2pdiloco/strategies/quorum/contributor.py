@@ -52,14 +52,8 @@ def round_opened(
     register.fence = round_id.fence
     if offer:
         node.do(DropContribution(register.index))
-    register.offer = Offer(
-        round_id,
-        sender,
-        message.opening,
-        parent=message.parent,
-        is_dense=message.is_dense,
-        upstream=message.upstream,
-    )
+    register.offer = offer = Offer(round_id, sender, message.opening, parent=message.parent)
+    offer.is_dense, offer.upstream = message.is_dense, message.upstream
     prepare_if_possible(node, register)
     return None
 

@@ -103,7 +103,8 @@ def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
     the swarm through a newcomer that followed it before it heard the others."""
     recent = _since_order(node, records[-USURPED_WINDOW:]) if node.faulty else ()
     own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
-    return len(own) >= ROLLBACK_MAX and 2 * _tokens(own) > _tokens(recent)
+    is_most = 2 * sum(r.tokens for r in own) > sum(r.tokens for r in recent)
+    return is_most and len(own) >= ROLLBACK_MAX
 
 
 def sound_part(
@@ -140,7 +141,3 @@ def sound_part(
 
 def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:
     return [record for record in records if record.epoch == node.epoch]
-
-
-def _tokens(records: Sequence[Record]) -> int:
-    return sum(record.tokens for record in records)

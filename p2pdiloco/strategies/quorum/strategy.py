@@ -223,11 +223,8 @@ class QuorumStrategy(Strategy):
             )
         leads = self.synchronizer_of(state.registers[0])[0] == state.me
         role = "is the synchronizer" if leads else "contributes its progress"
-        if (
-            state.config.adaptive
-            and not state.config.rolls_out
-            and (owned := self.synchronizer.owned)
-        ):
+        owned = self.synchronizer.owned
+        if owned and state.config.adaptive and not state.config.rolls_out:
             role = f"is the synchronizer of {len(owned)} of {len(state.registers)} fragments"
         return f"Training with {peers}; this node {activity} and {role}."
 

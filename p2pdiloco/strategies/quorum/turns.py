@@ -45,8 +45,5 @@ def _joining(node: QuorumState) -> list[Heartbeat]:
         return []
     no_witnesses = node.invite_of(node.me), node.config.owner
     heard = node.membership.recent_heartbeats(node.now)
-    return [
-        h
-        for m, h in heard
-        if not (h.ready or h.is_checking) and node.invite_of(m.peer) not in no_witnesses
-    ]
+    others = (h for m, h in heard if node.invite_of(m.peer) not in no_witnesses)
+    return [h for h in others if not (h.ready or h.is_checking)]
