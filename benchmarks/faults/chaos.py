@@ -27,7 +27,7 @@ from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, Node, running_chao
 from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
-from benchmarks.harness.small_run import NUM_FRAGMENTS, SPECS
+from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC_WITH_DATA, SPECS
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation import promises
@@ -338,7 +338,7 @@ def main() -> int:
         "--settings", choices=SPECS, default="new", help="a release's keep no result"
     )
     arguments = parser.parse_args()
-    spec = SPECS[arguments.settings]
+    spec = (SPECS | {"new": SPEC_WITH_DATA})[arguments.settings]
     try:
         if arguments.recovery:
             part, result = "recovery", asyncio.run(recover(arguments.recovery, spec))

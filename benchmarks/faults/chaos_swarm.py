@@ -24,7 +24,7 @@ from benchmarks import lab
 from benchmarks.faults.chaos_faults import HARMLESS_FOR_LEARNERS, Fault, Kind
 from benchmarks.harness.daemons import LEAVE_S, NodeProcess
 from benchmarks.harness.launchers import FORKED, LOOPBACK, Launcher, Machine
-from benchmarks.harness.small_run import SPEC
+from benchmarks.harness.small_run import SPEC_WITH_DATA, TEXT_FILE
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -240,12 +240,16 @@ async def together(calls: Iterable[Coroutine[Any, Any, object]]) -> None:
 
 @contextlib.contextmanager
 def running_chaos_swarm(
-    num_nodes: int, spec: str = SPEC, launcher: Launcher = FORKED, disk_bytes: int = DISK_BYTES
+    num_nodes: int,
+    spec: str = SPEC_WITH_DATA,
+    launcher: Launcher = FORKED,
+    disk_bytes: int = DISK_BYTES,
 ) -> Iterator[ChaosSwarm]:
     """Yields nodes that were just started, node-1 first. The logs stay if anything fails."""
     names = [f"node-{number}" for number in range(1, num_nodes + 1)]
     with contextlib.ExitStack() as stack:
         root = stack.enter_context(_root())
+        (root / TEXT_FILE).write_text(" ".join(map(str, range(100_000))))
         why_no_lab = lab.why_not()
         laboratory = None if why_no_lab else stack.enter_context(lab.open_lab())
         for name in names:

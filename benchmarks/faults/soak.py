@@ -29,12 +29,13 @@ from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, running_chaos_swar
 from benchmarks.faults.chaos_watch import Watch
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.harness.small_run import require_algorithm
+from benchmarks.harness.small_run import TEXT_FILE, require_algorithm
 from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DEFAULTS
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco_daemon.status.view import JsonObject
 
-SPEC = 'name = "demo"'
+SPEC = f'name = "demo"\ndefaults = "{DEFAULTS}"\ndata.paths = ["{TEXT_FILE}"]'
 OUTPUT = RESULTS / "soak"
 
 NUM_NODES = 3

@@ -265,7 +265,7 @@ class BootstrapProcess(PagedDaemon):
         self.invite = self.line_starting(PREFIX)
         if spec in ALGORITHMS:
             require_algorithm(self.spec, ALGORITHMS[spec])
-        if spec and spec not in _RUNS:
+        if spec and spec not in _RUNS and "paths" not in spec:  # shards are not cached
             _RUNS[spec] = _contents(root, "run.key", "boot/run.spec", "boot/genesis/*")
 
     @property

@@ -1,6 +1,6 @@
 """The tiny run of real swarms, with today's settings and each release's."""
 
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import DEFAULTS, RunSpec
 
 NUM_FRAGMENTS = 3
 
@@ -18,13 +18,17 @@ tie_word_embeddings = true
 sequence_length = 32
 """
 
-SPEC = f"""{_MODEL}
+SPEC = f"""defaults = "{DEFAULTS}"{_MODEL}
 [inner]
 batch_size = 2
 [sync]
 term_merges = 2
 """
 """Leaves the algorithm to the defaults. Each spec ends in [sync], so that keys can be appended."""
+
+TEXT_FILE = "text.txt"
+SPEC_WITH_DATA = SPEC.replace("[data]", f'[data]\npaths = ["{TEXT_FILE}"]')
+"""Carries shards, as users' runs do. A chaos swarm writes the file."""
 
 SPEC_0_2 = f"""{_MODEL}
 [inner]
@@ -60,7 +64,7 @@ term_merges = 2
 SPECS = {"new": SPEC, "0.2.0": SPEC_0_2, "0.1.0": SPEC_0_1}
 
 ALGORITHMS = {
-    SPEC: "protocol 7: muon, sparse, mean, adaptive, autoscaled",
+    **dict.fromkeys([SPEC, SPEC_WITH_DATA], "protocol 8: muon, sparse, mean, adaptive, autoscaled"),
     SPEC_0_2: "protocol 4: muon, sparse, senders, adaptive",
     SPEC_0_1: "protocol 4: adamw, int8, rda, fixed",
 }

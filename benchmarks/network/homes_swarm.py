@@ -95,7 +95,7 @@ def running_homes(layout: Layout, keep: Path | None = None) -> Iterator[Homes]:
         options = ["--relay", relay.ticket] if relay else []
         swarm = Swarm(root, SPEC, machine=owner, port=PORT, launcher=PACED, options=options)
         stack.enter_context(swarm)
-        require_algorithm(swarm.first.spec)
+        require_algorithm(swarm.first.spec, "protocol 7: muon, sparse, mean, adaptive, autoscaled")
         for host in hosts:
             swarm.join(host.name, machine=host)
         yield Homes(lab, swarm, relay, vpn)

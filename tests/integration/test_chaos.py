@@ -14,7 +14,7 @@ from benchmarks.faults.chaos import NUM_NODES, START_S, play, settle_and_leave
 from benchmarks.faults.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
 from benchmarks.faults.chaos_swarm import running_chaos_swarm
 from benchmarks.faults.chaos_watch import Watch
-from benchmarks.harness.small_run import SPEC, SPEC_0_1, SPEC_0_2
+from benchmarks.harness.small_run import SPEC_0_1, SPEC_0_2, SPEC_WITH_DATA
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -24,8 +24,8 @@ SEEDS = range(20)
 @pytest.mark.parametrize(
     ("spec", "seeds"),
     [
-        pytest.param(SPEC, SEEDS[:1], id="new"),
-        pytest.param(SPEC, SEEDS[1:], id="new-more", marks=pytest.mark.exhaustive),
+        pytest.param(SPEC_WITH_DATA, SEEDS[:1], id="new"),
+        pytest.param(SPEC_WITH_DATA, SEEDS[1:], id="new-more", marks=pytest.mark.exhaustive),
         pytest.param(SPEC_0_2, SEEDS[1:2], id="0.2.0", marks=pytest.mark.exhaustive),
         pytest.param(SPEC_0_1, SEEDS[2:3], id="0.1.0", marks=pytest.mark.exhaustive),
     ],

@@ -10,12 +10,13 @@ from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco.display import short_id
+from p2pdiloco.spec import DEFAULTS
 from p2pdiloco.tasks.rl.checks import Reason
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
-RL_SPEC = f"""defaults = "0.3"
-{SPEC.replace("sequence_length = 32", "sequence_length = 64")}
+RL_SPEC = f"""
+{SPEC.replace(DEFAULTS, "0.3").replace("sequence_length = 32", "sequence_length = 64")}
 inner_steps = 3
 [rl]
 num_groups = 6
