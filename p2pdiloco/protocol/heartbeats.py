@@ -135,7 +135,7 @@ class Heartbeats:
             is_resting=state.learner.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
-            refuses_work=state.config.has_protocol_8 and bool(state.trial.refusal),
+            refuses_work=state.config.has_protocol_8 and state.now < state.trial.refuses_until,
         )
 
     def _head(self, register: FragmentProgress) -> Head:

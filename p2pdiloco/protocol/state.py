@@ -173,6 +173,8 @@ class Trial:
     """Whether the check waits for this node's learner, which is paused, idle or starting."""
     refusal: str = ""
     """Why this node last refused lone work, until it takes that, or a witnessed merge."""
+    refuses_until: float = float("-inf")
+    """Until when heartbeats say that this node refuses some lone work."""
 
     @property
     def fragments(self) -> set[int]:

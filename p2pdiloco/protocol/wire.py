@@ -174,7 +174,7 @@ class Heartbeat:
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether a sender that waits for the start could take its first step."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 8 on: whether the sender has refused lone work since it last saw a witness."""
+    """From protocol 8 on: whether the sender has lately refused some lone work."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -27,6 +27,7 @@ class LoneWork:
     start: int
     duration_s: float
     flaw: str | None
+    has_revoked_witness: bool
 
 
 def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
@@ -49,8 +50,9 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     began_s = speeds.began_s(node, lineage[first], head.invite)
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
-    flaw = speeds.flaw_of(head, makers, duration_s, _has_revoked_witness(node, head))
-    return LoneWork(head.invite, new.version, duration_s, flaw)
+    is_revoked = _has_revoked_witness(node, head)
+    flaw = speeds.flaw_of(head, makers, duration_s, is_revoked)
+    return LoneWork(head.invite, new.version, duration_s, flaw, is_revoked and bool(head.witnesses))
 
 
 def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list[Record]:
@@ -77,15 +79,13 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     return [record for record in records if record.version <= last]
 
 
-def is_rival(node: QuorumState, heads: Sequence[Head]) -> bool:
-    """Whether these heads fork from our own lone work in every fragment, and some are lighter."""
-    for register, theirs in zip(node.registers, heads, strict=True):
-        if not (register.chain and (ours := register.chain.head) and is_our_lone_work(node, ours)):
-            return False
-        is_held = register.chain.digest_at(theirs.version) == theirs.digest
-        if is_held or theirs.weight[:2] != ours.weight[:2]:
-            return False
-    return not all(r.gains_from_head(heads[r.index]) for r in node.registers)
+def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
+    """Whether the head is of other, lighter lone work since the same witnessed merge as ours."""
+    chain = register.chain
+    if not (chain and chain.head and is_our_lone_work(node, chain.head)):
+        return False
+    is_fork = chain.digest_at(head.version) != head.digest
+    return is_fork and chain.weight[:2] == head.weight[:2] and head.weight < chain.weight
 
 
 def is_our_lone_work(node: QuorumState, record: Record) -> bool:

@@ -89,8 +89,9 @@ class ModelCheck:
         self._fetched: set[int] = set()
         self.rival: PeerId | None = None
         self._rivals_tried = Backoff(REFUSED_S, STRIKE_MAX_S)
-        self._yielded_at: tuple[int, int] | None = None
-        """The epoch and the witnessed tokens at which we gave up our lone work for a rival's."""
+        self._contested: list[QuorumRegister] = []
+        self._given_up: dict[int, Head] = {}
+        """By fragment, our lone work that has given way to a rival's."""
 
     @property
     def is_busy(self) -> bool:
@@ -104,22 +105,18 @@ class ModelCheck:
         """Returns the donor's records that may be followed now. If the rest is refused, and not
         just kept waiting, it also returns the reason."""
         node, records = self.node, page.records
-        if self.rival and register.revert:
-            is_lone = page.peer == self.rival and lone_work.find(node, register, records)
-            if not is_lone:
-                return (), "another member's lone work is being tried"
+        if reason := self._why_rival_stands(register, page):
+            return (), reason
         if not node.config.by_invite or page.peer in (node.me, node.end.sealed_by):
             return records, ""
         if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason
-        has_yielded = self._yielded_at and self._yielded_at == self._witnessed
-        if has_yielded and records and lone_work.is_our_lone_work(node, records[-1]):
-            return (), "it holds lone work that this node has given up"
         work = lone_work.find(node, register, records)
         if work is None or not register.gains_from(records[-1].weight):
             return records, ""
-        reason = self._why_refused(register, work)
+        if reason := self._why_refused(register, work):
+            self._trial.refuses_until = node.now + REFUSED_S
         if not reason and (
             self._is_only_member(register, work) or self._take(register, work, page)
         ):
@@ -132,6 +129,20 @@ class ModelCheck:
         is_waiting = register.index in self._donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
+    def _why_rival_stands(self, register: QuorumRegister, page: events.RecordsFetched) -> str:
+        """Returns why the trial of a rival's lone work, or its verdict, rules out the records."""
+        node, head = self.node, page.records[-1] if page.records else None
+        if self.rival and register.revert:
+            is_lone = page.peer == self.rival and lone_work.find(node, register, page.records)
+            is_level = head and head.weight[:2] == head_of(register.chain).weight[:2]
+            return "" if is_lone and is_level else "another member's lone work is being tried"
+        given_up = (self._trial.heads if self.rival else self._given_up).get(register.index)
+        if head and given_up and page.peer not in (node.me, node.end.sealed_by):
+            is_ours = lone_work.is_our_lone_work(node, head)
+            if is_ours and head.weight[:2] == given_up.weight[:2]:
+                return "it holds lone work that this node has given up"
+        return ""
+
     def _why_refused(self, register: QuorumRegister, work: LoneWork) -> str:
         node = self.node
         if work.flaw:
@@ -140,7 +151,7 @@ class ModelCheck:
         if not (self.rival or node.refused_work.over(PeerId(work.invite), node.now)):
             return "its lone work has failed the check"
         period_s = node.times.inner_steps * node.pace_s()
-        is_new = register.index not in self._trial.heads
+        is_new = register.index not in self._trial.heads and not work.has_revoked_witness
         is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
         if is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1:
             return "it has merged alone while others can merge with each other"
@@ -198,11 +209,12 @@ class ModelCheck:
             return
         is_idle = not (self.is_busy or self._is_scoring or heartbeat.is_checking or node.is_ending)
         is_due = is_idle and node.ready and self._rivals_tried.over(invite, node.now)
-        if is_due and lone_work.is_rival(node, heartbeat.heads):
+        heads = zip(node.registers, heartbeat.heads, strict=True) if is_due else ()
+        if contested := [r for r, head in heads if lone_work.is_rival(node, r, head)]:
             self._rivals_tried.begin(invite, node.now)
             self._begin()
-            self.rival, self._makers = sender, [invite]
-            self._trial.awaited = set(range(len(node.registers)))
+            self.rival, self._makers, self._contested = sender, [invite], contested
+            self._trial.awaited = {register.index for register in contested}
 
     def reached(self, register: QuorumRegister) -> None:
         """Notes that a catch-up has ended."""
@@ -303,8 +315,8 @@ class ModelCheck:
         elif self._score_at is None:
             self.stage, self._following_since = Stage.FOLLOWING, node.now
             self._fetched, self._num_failures = set(), 0
-            for register in node.registers if self.rival else ():
-                self._revert(register, 1, "a member that refuses our lone work may have better")
+            for register in self._contested if self.rival else ():
+                self._revert(register, 1, "the lone work of a member that refuses ours is tried")
             while self._donors:
                 fragment, donor = self._donors.popitem()
                 self._ask(node.registers[fragment], donor)
@@ -386,7 +398,7 @@ class ModelCheck:
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
             self._rise, self._trial.refusal = rise, ""
-            self._yielded_at = self._witnessed if self.rival else self._yielded_at
+            self._given_up |= self._trial.heads if self.rival else {}
             for invite in self._makers:
                 if self.node.refused_work.over(invite, self.node.now):
                     self.node.refused_work.forgive(invite)

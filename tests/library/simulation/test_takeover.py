@@ -7,9 +7,9 @@ import pytest
 from p2pdiloco.protocol.events import ModelScored
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Revocation
-from p2pdiloco.protocol.wire import Message, RoundOpened, head_of
+from p2pdiloco.protocol.wire import Heartbeat, Message, RoundOpened, head_of
 from p2pdiloco.simulation import model_checks
-from p2pdiloco.simulation.faults import FullDisk
+from p2pdiloco.simulation.faults import FullDisk, Partition
 from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.takeover import (
@@ -19,11 +19,13 @@ from p2pdiloco.simulation.takeover import (
     run_churn_trial,
     run_takeover_trial,
 )
+from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
-MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 10)]
+EXHAUSTIVE = pytest.mark.exhaustive
+MORE_SEEDS = [pytest.param(seed, marks=EXHAUSTIVE) for seed in range(2, 10)]
 WITH_FIRST_PEER, WITHOUT = 3, 1
 SECOND_INVITE = "b" * 64
 
@@ -244,6 +246,55 @@ def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() ->
     assert orphan.witnesses and work and work.flaw
 
 
+def heads_of(world: World, machine: Machine) -> set[str]:
+    return {head.digest for head in world.node(machine.name).state.heads}
+
+
+def split_pair(seed: int, losses: tuple[float, float], monkeypatch) -> tuple[World, list[Machine]]:
+    """Two members train apart, to these losses. The first is faster, and has any first peer."""
+    world = new_members(seed)
+    heavy, light = pair = list(world.machines.values())[:2]
+    for machine, step_s in zip(pair, (0.5, 1.0), strict=True):
+        machine.learner.step_s, machine.learner.tokens_per_step = step_s, 128
+
+    def score(machine: Machine) -> ModelScored:
+        heads = [r.chain.head for r in world.node(machine.name).state.registers]
+        lone = [losses[h.synchronizer == light.name] for h in heads if not h.witnesses]
+        return ModelScored(max(lone, default=2.0), tuple(head.digest for head in heads))
+
+    monkeypatch.setattr(world.model_checks, "_score", score)
+    for machine in (heavy, light, *(m for m in world.machines.values() if m.is_observer)):
+        world.start(machine)
+    world.run(until=12.0)
+    while len({world.node(machine.name).state.heads for machine in pair}) > 1:
+        world.run(until=world.now + 0.1)
+    world.run(until=inflict(world, [(world.now, Partition((light.name,), 45.0))]))
+    return world, pair
+
+
+@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, pytest.param(WITHOUT, marks=EXHAUSTIVE)])
+def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, monkeypatch) -> None:
+    world, (heavy, light) = split_pair(seed, (1.9, 1.0), monkeypatch)
+    better, worse = (heads_of(world, machine) for machine in (light, heavy))
+    world.run(until=world.now + 40)
+    for machine in world.up:
+        assert better & digests(world, machine) and not worse & digests(world, machine)
+    assert all(world.records[head.digest].witnesses for head in world.node(heavy.name).state.heads)
+    finish(world)
+
+
+def test_a_refusal_costs_no_work_unless_the_refuser_has_better(monkeypatch) -> None:
+    def refusing(message: Message) -> Message:
+        return replace(message, refuses_work=True) if isinstance(message, Heartbeat) else message
+
+    world, (heavy, light) = split_pair(WITHOUT, (1.0, 1.05), monkeypatch)
+    light.conduct, light.disk.full = Conduct(rewrite=refusing), True
+    better, notes = heads_of(world, heavy), []
+    world.trace = lambda _, who, text: notes.append(text)
+    world.run(until=world.now + 30)
+    assert better <= digests(world, heavy) and any("no better" in note for note in notes)
+
+
 class ForgerWithWitness(Forger):
     """One of its keys shows a second invite."""
 
@@ -255,7 +306,8 @@ class ForgerWithWitness(Forger):
 
 
 @pytest.mark.parametrize(
-    ("attack", "is_revoked"), [(ATTACKS[1], True), (ATTACKS[2], True), (ATTACKS[1], False)]
+    ("attack", "is_revoked"),
+    [(ATTACKS[1], True), (ATTACKS[2], True), pytest.param(ATTACKS[1], False, marks=EXHAUSTIVE)],
 )
 def test_a_revoked_invite_witnesses_nothing(attack: str, is_revoked: bool) -> None:
     world = new_members(WITH_FIRST_PEER)
@@ -269,7 +321,27 @@ def test_a_revoked_invite_witnesses_nothing(attack: str, is_revoked: bool) -> No
     (forger := ForgerWithWitness(world, faulty, attack)).begin()
     world.run(until=35.0)
     assert forger.is_followed
-    assert {forger.forged.isdisjoint(digests(world, m)) for m in honest} == {is_revoked}
+    for machine in honest:  # the first peer still has the work on trial
+        adopted = digests(world, machine) - world.node(machine.name).state.trial.unchecked.keys()
+        assert forger.forged.isdisjoint(adopted) == is_revoked
+
+
+def test_what_a_revoked_member_has_witnessed_in_time_is_kept() -> None:
+    world = new_members(WITH_FIRST_PEER)
+    stays, revoked, *away, _ = world.machines.values()
+    world.start_all()
+    world.run(until=12.0)
+    for machine in away:
+        world.leave(machine)
+    revoked.learner.step_s /= 3
+    world.run(until=25.0)
+    world.owner.issue(Revocation(members=(revoked.name,)))
+    world.crash(revoked)
+    before = digests(world, stays)
+    world.start(away[0])
+    world.run(until=50.0)
+    assert before <= digests(world, away[0])
+    assert all(world.records[head.digest].witnesses for head in world.node(stays.name).state.heads)
 
 
 def test_a_member_that_poses_as_an_aggregator_gets_no_witness() -> None:
