@@ -21,7 +21,7 @@ from p2pdiloco.protocol.actions import DealBlocks
 from p2pdiloco.protocol.deck import BEGUN_KEPT, SHARD_BLOCKS, Deck
 from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.membership import STRETCH_MAX, VOICES_MAX
+from p2pdiloco.protocol.membership import SAMPLE_MAX, STRETCH_MAX
 from p2pdiloco.protocol.spans import Span, Spans, flattened, joined, size_of, sliced, unflattened
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import READING_SPANS_MAX, Reading
@@ -103,7 +103,7 @@ class Dealer:
         if (reading := heartbeat.reading) is None:
             return
         self._others[sender] = heartbeat.incarnation, reading
-        if len(self._others) > VOICES_MAX:
+        if len(self._others) > SAMPLE_MAX:
             del self._others[next(iter(self._others))]
         for span in [*self._credible(reading.read), *self._credible(reading.unmerged)]:
             self._read.add(span)

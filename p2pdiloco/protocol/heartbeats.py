@@ -40,7 +40,7 @@ class Heartbeats:
         for peer in audience:
             if peer in subscribers or peer not in self._rests_until:
                 self._send(peer, message)
-        if stranger := membership.take_rumour():
+        if stranger := membership.take_unmet_peer():
             state.send(stranger, message)
         report = self._without_sightings(message)
         for peer in subscribers:
@@ -73,7 +73,7 @@ class Heartbeats:
 
     def _review_rests(self) -> None:
         state, membership = self.state, self.state.membership
-        is_stretched = state.config.is_thrifty and membership.tells_all(state.now)
+        is_stretched = state.config.saves_bandwidth and membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
         is_steady = (state.ready or state.config.is_observer) and not state.is_ending
         rests = self._rests_until.items() if is_stretched and is_steady else ()

@@ -44,7 +44,7 @@ ALL_TO_ALL_MAX = 8
 """Up to this many members, heartbeats go to every member."""
 LOOK_MAX = 32
 """Recipients are chosen from a fresh sample of this many members."""
-VOICES_MAX = 64
+SAMPLE_MAX = 64
 """The swarm's pace is estimated from the direct heartbeats of this many members. Their median is
 within a tenth of the ranks of the true median, nine times in ten."""
 REPORTERS_MAX = 32
@@ -127,7 +127,7 @@ class Membership:
     member_of: Callable[[PeerId], PeerId] | None = None
     """Maps a key to its member, in a run that counts by invite. Samples then count members, and
     hearsay cannot contradict what a key has lately said itself."""
-    _rumour: PeerId | None = None
+    _unmet_peer: PeerId | None = None
 
     # ---------------------------------------------------------------- news
 
@@ -161,7 +161,7 @@ class Membership:
             peer, incarnation, sequence, _, _ = sighting
             member = members.get(peer)
             if member is None and not self.trusts_hearsay:
-                self._rumour = self._rumour if peer == self.me else peer
+                self._unmet_peer = self._unmet_peer if peer == self.me else peer
             elif member is None and len(members) < HEARSAY_MAX:
                 member = self.meet(peer, now)
             if member is None or incarnation < member.incarnation:
@@ -186,11 +186,11 @@ class Membership:
         del self.members[member.peer]
         self.members[member.peer] = member
 
-    def take_rumour(self) -> PeerId | None:
+    def take_unmet_peer(self) -> PeerId | None:
         """Returns a peer that is known only from a sighting, so that it can be greeted. A large
         swarm waits for discovery instead, or all its members would call on each newcomer."""
-        peer, self._rumour = self._rumour, None
-        return peer if len(self.members) < VOICES_MAX else None
+        peer, self._unmet_peer = self._unmet_peer, None
+        return peer if len(self.members) < SAMPLE_MAX else None
 
     def left(self, peer: PeerId) -> None:
         if member := self.members.get(peer):
@@ -243,7 +243,7 @@ class Membership:
 
     def take_round_trips(self, round_trip_of: Callable[[PeerId], float]) -> None:
         """Keeps the round trip within which nine in ten of the members lie."""
-        trips = sorted(round_trip_of(m.peer) for m in self.last_heard(VOICES_MAX) if not m.left)
+        trips = sorted(round_trip_of(m.peer) for m in self.last_heard(SAMPLE_MAX) if not m.left)
         self.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0
 
     @property
@@ -277,7 +277,7 @@ class Membership:
         return next(islice(alive, ALL_TO_ALL_MAX, None), None) is None
 
     def recent_heartbeats(
-        self, now: float, at_most: int = VOICES_MAX
+        self, now: float, at_most: int = SAMPLE_MAX
     ) -> list[tuple[Member, Heartbeat]]:
         """Returns live members with their last direct heartbeat, the newest first."""
         heard: list[tuple[Member, Heartbeat]] = []
@@ -294,7 +294,7 @@ class Membership:
         """Returns the senders of the newest direct heartbeats, whether or not they still live."""
         return list(islice(reversed(self._voices.values()), num))
 
-    def ready(self, now: float, at_most: int = VOICES_MAX) -> list[tuple[Member, Heartbeat]]:
+    def ready(self, now: float, at_most: int = SAMPLE_MAX) -> list[tuple[Member, Heartbeat]]:
         """Returns those of `recent_heartbeats` that can contribute."""
         heard = self.recent_heartbeats(now, at_most)
         return [(m, h) for m, h in heard if h.ready and m.peer not in self.ignored]

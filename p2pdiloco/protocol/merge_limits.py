@@ -63,8 +63,8 @@ def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: boo
     """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
     steps = [part.steps for part in parts]
     members = {part.member for part in parts}
-    voices = [median_low(p.steps for p in parts if p.member == each) for each in members]
-    others = sorted(voices if len(voices) > 1 else steps)[:-1]
+    steps_per_member = [median_low(p.steps for p in parts if p.member == each) for each in members]
+    others = sorted(steps_per_member if len(steps_per_member) > 1 else steps)[:-1]
     usual = max(_steps_floor(parts, config, grouped), median_low(others or [0]))
     most = max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
     return [min(num, most) for num in steps]
@@ -114,7 +114,7 @@ def norm_limit_after(
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
 
 
-def flaw_of(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
+def validation_error(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
     """Returns why the record is invalid in itself, or None. Signatures need a `signer`."""
     parts = record.contributors
     if len({part.peer for part in record.signers}) < len(record.signers):
@@ -153,7 +153,7 @@ def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 def _planned_steps(num_parts: int, config: NodeConfig) -> int:
     """Returns the steps that count in a planned period, however slow the other members are. They
     are a small share of the run, so that no false claim ends it at once."""
-    if not config.is_thrifty:  # adaptive, from protocol 6 on
+    if not config.saves_bandwidth:  # adaptive, from protocol 6 on
         return 0
     steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens
     return min(steps, end // (MERGES_MIN * config.step_tokens_max)) if end else steps

@@ -29,7 +29,7 @@ from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
-    THRIFTY_PROTOCOL_VERSION,
+    SLOW_LINKS_PROTOCOL_VERSION,
     Head,
     Message,
     Reading,
@@ -125,9 +125,9 @@ class NodeConfig:
         return self.adaptive.rules if self.adaptive else "0.3"
 
     @property
-    def is_thrifty(self) -> bool:
+    def saves_bandwidth(self) -> bool:
         """Whether all nodes measure their uplinks, and send less on slow ones."""
-        return self.adaptive is not None and self.protocol_version >= THRIFTY_PROTOCOL_VERSION
+        return self.adaptive is not None and self.protocol_version >= SLOW_LINKS_PROTOCOL_VERSION
 
 
 class Condition(Enum):

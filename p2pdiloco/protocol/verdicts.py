@@ -1,13 +1,13 @@
 """Keeps the list of the members that are taken to be faulty.
 
-Where several invites are known, an invite has one voice, and its keys are named together.
+Where several invites are known, an invite has one vote, and its keys are named together.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.membership import VOICES_MAX
+from p2pdiloco.protocol.membership import SAMPLE_MAX
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.suspicion import Accusation, Suspicion, accusations
 
@@ -38,7 +38,7 @@ def update(node: CoreState) -> None:
     node.membership.ignored = frozenset(node.faulty)
 
 
-def name_fellows(node: CoreState, peers: Iterable[PeerId]) -> None:
+def name_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
     """Names those of the keys whose invite is named, without waiting for the next count."""
     if node.faulty and node.has_several_invites:
         for peer, accusation in _of_invites(node, node.faulty, peers).items():
@@ -47,7 +47,7 @@ def name_fellows(node: CoreState, peers: Iterable[PeerId]) -> None:
         node.membership.ignored = frozenset(node.faulty)
 
 
-def _voice_of(node: CoreState, peer: PeerId) -> PeerId:
+def _voter_of(node: CoreState, peer: PeerId) -> PeerId:
     return PeerId(node.invite_of(peer)) if node.has_several_invites else peer
 
 
@@ -59,9 +59,9 @@ def _views(
         return [suspicions for _, suspicions in said]
     views: dict[PeerId, list[Suspicion]] = {}
     for peer, suspicions in said:
-        voice = _voice_of(node, peer)
-        suspected = (Suspicion(_voice_of(node, each.peer), each.fault) for each in suspicions)
-        views.setdefault(voice, []).extend(each for each in suspected if each.peer != voice)
+        voter = _voter_of(node, peer)
+        suspected = (Suspicion(_voter_of(node, each.peer), each.fault) for each in suspicions)
+        views.setdefault(voter, []).extend(each for each in suspected if each.peer != voter)
     return list(views.values())
 
 
@@ -76,9 +76,9 @@ def _of_invites(
 
 def _num_voters(node: CoreState) -> int:
     members = node.membership.members
-    voices = {_voice_of(node, p) for p in members} if node.has_several_invites else members
-    if len(voices) > VOICES_MAX:
-        return VOICES_MAX  # the views are a sample
+    counted = {_voter_of(node, p) for p in members} if node.has_several_invites else members
+    if len(counted) > SAMPLE_MAX:
+        return SAMPLE_MAX  # the views are a sample
     voters = [
         m.peer
         for m in members.values()
@@ -87,7 +87,7 @@ def _num_voters(node: CoreState) -> int:
     ]
     if not node.config.is_observer:
         voters.append(node.me)
-    return len({_voice_of(node, peer) for peer in voters})
+    return len({_voter_of(node, peer) for peer in voters})
 
 
 def name(node: CoreState, peer: PeerId, accusation: Accusation) -> None:

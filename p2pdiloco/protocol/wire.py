@@ -37,7 +37,7 @@ sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and 
 version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
 version 8 has a common start, a trend in the outer step, and the rules of 0.4."""
-THRIFTY_PROTOCOL_VERSION = 6
+SLOW_LINKS_PROTOCOL_VERSION = 6
 """From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. A heartbeat with `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings

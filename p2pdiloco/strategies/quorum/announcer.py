@@ -63,7 +63,7 @@ class Announcer:
     def committed(self, sender: PeerId, message: Committed) -> None:
         """Notes the route of a record, for when its merge has been applied."""
         is_allowed = message.route == "passed_on" or sender == message.record.synchronizer
-        if message.route and is_allowed and self.node.config.is_thrifty:
+        if message.route and is_allowed and self.node.config.saves_bandwidth:
             self._routed[message.record.fragment] = message
 
     def announce(self, record: Record, source: PeerId) -> None:

@@ -16,7 +16,7 @@ from p2pdiloco.protocol.actions import AuditMerge, DropProof
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.lineage import Record, check_record, describe
-from p2pdiloco.protocol.merge_limits import flaw_of
+from p2pdiloco.protocol.merge_limits import validation_error
 from p2pdiloco.protocol.suspicion import Accusation, Finding
 from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -80,10 +80,10 @@ class Auditor:
         # A synchronizer can make up keys, which would never audit it.
         others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
-            self._judge_company(register, record, is_alone=not others)
+            self._judge_exclusion(register, record, is_alone=not others)
         if others and node.me not in others:
             return
-        wanted = AUDITS_PER_ODD_MERGE if self._is_odd(register, record) else AUDITS_PER_MERGE
+        wanted = AUDITS_PER_ODD_MERGE if self._stands_out(register, record) else AUDITS_PER_MERGE
         if cosine is not None and self._is_unlike_ours(record.fragment, cosine):
             wanted = AUDITS_PER_UNLIKE_MERGE
         if node.rng.random() * node.count_members(others or node.membership.members) < wanted:
@@ -112,7 +112,7 @@ class Auditor:
             return
         check_record(record, node.config.run_id, node.signer)
         has_turn = all(audit.accuser != sender for audit in self._running.values())
-        if flaw := flaw_of(record, node.config, node.signer):
+        if flaw := validation_error(record, node.config, node.signer):
             self.convict(record, flaw)
         elif has_turn and len(self._running) < DISPUTES_MAX:
             self._start(record, sender)
@@ -154,7 +154,7 @@ class Auditor:
         node.proofs[maker] = record
         invites.learn_maker(node, record)
         verdicts.name(node, maker, accusation_of(record, flaw))
-        verdicts.name_fellows(node, [node.me, *node.credentials])
+        verdicts.name_by_invite(node, [node.me, *node.credentials])
         for peer in node.membership.audience(node.now, node.rng):
             node.send(peer, Disputed(record))
         self._on_conviction()
@@ -175,7 +175,7 @@ class Auditor:
             donors = dict.fromkeys(peer for peer in (accuser, maker) if peer and peer != node.me)
             node.do(AuditMerge(record, tuple(donors)))
 
-    def _is_odd(self, register: QuorumRegister, record: Record) -> bool:
+    def _stands_out(self, register: QuorumRegister, record: Record) -> bool:
         is_few = self.node.count_members(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
         if record.is_final or (is_few and record.synchronizer not in self._tried):
             return True
@@ -189,7 +189,7 @@ class Auditor:
         earlier.append(cosine)
         return cosine < min(usual / 2, usual - COSINE_FALL_MIN)
 
-    def _judge_company(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
+    def _judge_exclusion(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
         """Gathers evidence against a synchronizer that merges only itself, and so escapes every
         bound. That also happens to honest ones: without adaptive rounds whenever the grace window
         is short, and if our link is so slow that no other synchronizer merges us either."""

@@ -27,8 +27,8 @@ from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, lone_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
-from p2pdiloco.strategies.quorum.going_back import GoingBack
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
+from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
 from p2pdiloco.strategies.quorum.records import line_of, remember
 from p2pdiloco.strategies.quorum.rollback import Rollbacks, sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -51,7 +51,7 @@ class Follower(StateFetcher):
         super().__init__(node)
         self.synchronizer = synchronizer
         self.rollbacks = Rollbacks(node, self._revert)
-        self.going_back = GoingBack(node, self._revert)
+        self.owner_rollback = OwnerRollback(node, self._revert)
         self.auditor = Auditor(node, self.rollbacks.review_all)
         self.check = ModelCheck(node, self.rollbacks.begin, self.ask)
 

@@ -51,7 +51,7 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     is_revoked = _has_revoked_witness(node, head)
-    flaw = speeds.flaw_of(head, makers, duration_s, is_revoked)
+    flaw = speeds.validation_error(head, makers, duration_s, is_revoked)
     return LoneWork(head.invite, new.version, duration_s, flaw, is_revoked and bool(head.witnesses))
 
 

@@ -6,7 +6,7 @@ as faulty made most of it alone, or if the first peer has sealed another. The fr
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
 that window, the heavier lineage wins again, and the swarm does not stay split. What the
-owner has ordered the run back to is not judged at all; see `going_back`.
+owner has ordered the run back to is not judged at all; see `owner_rollback`.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
 from p2pdiloco.protocol.register import Revert
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum.going_back import ordered_part
+from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 REVERT_S = 20.0

@@ -78,7 +78,7 @@ class Speeds:
         times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
         return min(times_s, default=first.made_at_ms / 1000)
 
-    def flaw_of(
+    def validation_error(
         self, head: Record, makers: Iterable[str], duration_s: float, doubts_witnesses: bool
     ) -> str | None:
         """Returns why the work up to `head` has too many tokens, if it has. Where its witnesses are

@@ -84,7 +84,7 @@ class QuorumState(CoreState):
     def trust(self) -> OpenTrust:
         return trust_of(self, self.speeds)
 
-    def company(self) -> list[tuple[str, Heartbeat]]:
+    def merge_partners(self) -> list[tuple[str, Heartbeat]]:
         """Returns the invites and heartbeats of the other nodes that we could merge with."""
         heard = ((self.invite_of(m.peer), m.peer, h) for m, h in self.membership.ready(self.now))
         return [
@@ -95,7 +95,7 @@ class QuorumState(CoreState):
 
     def training_invites(self) -> set[str]:
         own = [self.invite_of(self.me)] if self.ready else []
-        return {*own, *(invite for invite, _ in self.company())}
+        return {*own, *(invite for invite, _ in self.merge_partners())}
 
     def replan(self) -> None:
         """Adapts the rounds to the newest measurements."""
@@ -261,7 +261,7 @@ class QuorumState(CoreState):
         if not 0 < self.step_s < self.gather_s() / 4 or len(self.training_invites()) < 2:
             return False  # the round would wait for our step in vain
         p, version = register.index, register.version
-        here = ((invite, h) for invite, h in self.company() if h.heads[p].version == version)
+        here = ((invite, h) for invite, h in self.merge_partners() if h.heads[p].version == version)
         stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
         return len(stepped) <= 1 and self.invite_of(self.me) not in stepped
 

@@ -79,7 +79,7 @@ class QuorumStrategy(Strategy):
         self._renewed = self.state.renew(self._beats)
 
     def after_event(self, event: events.Event) -> None:
-        self.fetcher.going_back.follow()
+        self.fetcher.owner_rollback.follow()
         renewed = self.state.renew(self._beats) or self._renewed
         if self.heartbeats.is_due:
             self.state.review_leases()
@@ -194,7 +194,7 @@ class QuorumStrategy(Strategy):
         """Returns the next synchronizers, which need our counters, and our deputies. Where all hear
         all, it is only the synchronizers of rounds that may be waiting for us."""
         state = self.state
-        is_sparing = state.config.is_thrifty and state.membership.tells_all(state.now)
+        is_sparing = state.config.saves_bandwidth and state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
         elected = {self.synchronizer_of(r)[0] for r in held}
         others = sorted(peer for peer in elected if peer and peer != state.me)
@@ -217,7 +217,7 @@ class QuorumStrategy(Strategy):
             )
         if state.trial.fragments:
             return f"Training with {peers}; this node is checking what one of them trained alone."
-        if (company := state.company()) and all(h.is_checking for _, h in company):
+        if (partners := state.merge_partners()) and all(h.is_checking for _, h in partners):
             return (
                 f"Training with {peers}; merges wait until one has checked what was trained alone."
             )

@@ -28,7 +28,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if not node.config.by_invite or node.is_ending:
         return False
     own = node.invite_of(node.me)
-    others = [h for invite, h in node.company() if invite != own] or _joining(node)
+    others = [h for invite, h in node.merge_partners() if invite != own] or _joining(node)
     if not others:
         return False
     if register.first_try[0] != register.version:

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import order_gossip
 from p2pdiloco.protocol.lineage import Chain, Record, describe
-from p2pdiloco.protocol.merge_limits import flaw_of
+from p2pdiloco.protocol.merge_limits import validation_error
 from p2pdiloco.protocol.orders import Amendment, applies_to
 from p2pdiloco.strategies.quorum.auditor import Auditor
-from p2pdiloco.strategies.quorum.going_back import check_epoch
+from p2pdiloco.strategies.quorum.owner_rollback import check_epoch
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 SIGNATURES_MAX = 512
@@ -21,7 +21,7 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
     node = auditor.node
     new = [r for r in records if not chain or chain.digest_at(r.version) != r.digest]
     if node.config.is_robust:
-        _check_faces(auditor, new)
+        _check_each(auditor, new)
     node.trust.check_records(new)
     before = chain.record(new[0].version - 1) if chain and new else None
     for record in new:
@@ -33,11 +33,11 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
         before = record
 
 
-def _check_faces(auditor: Auditor, records: Sequence[Record]) -> None:
+def _check_each(auditor: Auditor, records: Sequence[Record]) -> None:
     node, budget = auditor.node, SIGNATURES_MAX
     for record in sorted(records, key=lambda r: -r.tokens):
         budget -= len(record.contributors)
-        if flaw := flaw_of(record, node.config, node.signer if budget >= 0 else None):
+        if flaw := validation_error(record, node.config, node.signer if budget >= 0 else None):
             auditor.convict(record, flaw)
             raise PeerError(f"a false merge record: {flaw}")
 

@@ -13,11 +13,11 @@ from p2pdiloco.protocol.membership import (
     HEARSAY_MAX,
     HEARTBEAT_S,
     MEMBERS_MAX,
+    SAMPLE_MAX,
     SIGHTINGS_MIN,
     SUSPECT_MAX_S,
     SUSPECT_MIN_S,
     UNHURRIED_MEMBERS,
-    VOICES_MAX,
     Membership,
 )
 from p2pdiloco.protocol.wire import SIGHTINGS_MAX, Sighting
@@ -242,10 +242,10 @@ def test_in_a_large_swarm_heartbeats_and_suspicion_take_their_time() -> None:
 
 
 def test_of_many_those_are_asked_who_spoke_last() -> None:
-    members = view(*crowd(VOICES_MAX + 10))
+    members = view(*crowd(SAMPLE_MAX + 10))
     members.heard(crowd(1)[0], make_heartbeat(2), 1)
     heard = [m.peer for m, _ in members.recent_heartbeats(1)]
-    assert heard == [crowd(1)[0], *reversed(crowd(VOICES_MAX + 10)[11:])]
+    assert heard == [crowd(1)[0], *reversed(crowd(SAMPLE_MAX + 10)[11:])]
 
 
 def test_everybody_tells_everybody_up_to_a_bound() -> None:

@@ -14,11 +14,11 @@ from p2pdiloco.protocol.merge_limits import (
     STEPS_RATIO_MAX,
     check_successor,
     counted_steps,
-    flaw_of,
     is_attested,
     next_norm_limit,
     norm_limit_after,
     steps_limit,
+    validation_error,
 )
 
 CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
@@ -79,9 +79,9 @@ def test_a_record_can_be_false_on_its_face() -> None:
         "larger": replace(record, norm=2.0, norm_limit=1.0),
         "not signed": replace(record, contributors=unsigned),
     }
-    assert flaw_of(record, CONFIG, SIGNER) is None
+    assert validation_error(record, CONFIG, SIGNER) is None
     for words, each in flawed.items():
-        assert words in (flaw_of(each, CONFIG, SIGNER) or "")
+        assert words in (validation_error(each, CONFIG, SIGNER) or "")
 
 
 def test_a_record_keeps_the_limits_that_follow_from_its_parent() -> None:

@@ -24,7 +24,7 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 GOING_BACK = "the owner has ordered a rollback"
 
 
-class GoingBack:
+class OwnerRollback:
     """Calls `revert` for each fragment that does not obey the order."""
 
     def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
