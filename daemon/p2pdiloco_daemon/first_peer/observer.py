@@ -16,6 +16,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -142,7 +143,7 @@ class Observer:
         held = [register.chain for register in node.state.registers]
         chains = [chain and replace(chain, records=list(chain.records)) for chain in held]
         known = {*registry.entries, *node.state.membership.members}
-        await storage.disk.run(self._tally.update, chains, known)
+        await storage.disk.run(self._tally.update, chains, known, targets_of(node.state.rollback))
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
         for line in registry.news(node.state):
             self.shell.tell(line, logger)

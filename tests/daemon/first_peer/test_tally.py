@@ -10,6 +10,7 @@ import pytest
 from p2pdiloco.protocol.group_record import GroupRecord, pack_members
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Contributor, Record, Refused
+from p2pdiloco.protocol.orders import Target
 from p2pdiloco_daemon.first_peer.tally import Tally
 
 GENESIS = "0" * 64
@@ -20,7 +21,9 @@ def merge(before: list[Record], **tokens: int) -> Record:
     parts = tuple(Contributor(PeerId(peer), num, 1) for peer, num in tokens.items())
     parent, refused = before[-1].digest if before else GENESIS, (Refused(C, "late"),)
     version = len(before) + 1
-    return Record("run", 0, version, parent, GENESIS, 1, GENESIS, parts, refused, 0, 0, 0, "", A)
+    total = (before[-1].tokens_total if before else 0) + sum(tokens.values())
+    made = "run", 0, version, parent, GENESIS, 1, GENESIS
+    return Record(*made, parts, refused, 0, 0, total, "", A)
 
 
 def chain_of(lineage: list[Record]) -> Chain:
@@ -66,12 +69,17 @@ def test_an_aggregator_is_not_credited_with_its_group(tmp_path: Path) -> None:
     assert tally.tokens == {A: 1, B: 2}
 
 
-def test_merges_count_again_after_a_rollback_behind_the_settled_ones(tmp_path: Path) -> None:
-    tally, lineage = Tally(tmp_path), [merge([], a=1)]
-    while len(lineage) < RECORDS_KEPT:
-        lineage.append(merge(lineage, a=1))
-    tally.update([chain_of(lineage)], ())
-    del lineage[3:]
-    lineage.append(replace(merge(lineage, b=7), epoch=1))
-    tally.update([chain_of(lineage)], ())
-    assert tally.tokens["b"] == 7
+@pytest.mark.parametrize("goes_on", [True, False], ids=["it trains on", "it was finished"])
+@pytest.mark.parametrize("version", [3, 200, 400, 700])
+def test_a_rollback_of_any_depth_takes_its_tokens_back(version, goes_on, tmp_path: Path) -> None:
+    tally, lineage = Tally(tmp_path), [merge([], a=10)]
+    while len(lineage) < 3 * RECORDS_KEPT:
+        lineage.append(merge(lineage, a=10, **({"c": 10} if len(lineage) > 600 else {})))
+        tally.update([chain_of(lineage)], ())
+    tally.save()
+    del lineage[version:]
+    targets = [Target(version, lineage[-1].digest)]
+    lineage += [replace(merge(lineage, b=7), epoch=1)] * goes_on
+    for each in (tally, Tally(tmp_path)):
+        each.update([chain_of(lineage)], (), targets)
+        assert each.tokens == +Counter({p: sum(r.tokens_of(p) for r in lineage) for p in (A, B, C)})
