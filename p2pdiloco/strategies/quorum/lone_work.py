@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.merge_limits import subject_of
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.wire import Head
@@ -80,12 +80,19 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
 
 
 def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
-    """Whether the head is of other, lighter lone work since the same witnessed merge as ours."""
+    """Whether the head is of lighter lone work that forks from our own."""
     chain = register.chain
     if not (chain and chain.head and is_our_lone_work(node, chain.head)):
         return False
     is_fork = chain.digest_at(head.version) != head.digest
-    return is_fork and chain.weight[:2] == head.weight[:2] and head.weight < chain.weight
+    return is_fork and is_level(chain, head.weight) and head.weight < chain.weight
+
+
+def is_level(chain: Chain, weight: Weight) -> bool:
+    """Whether a lineage of this weight has our witnessed merges, or all but the last, which a
+    contributor can miss in an outage."""
+    levels = list(dict.fromkeys(record.weight[:2] for record in chain.records))
+    return weight.epoch == chain.weight.epoch and weight[:2] in levels[-2:]
 
 
 def is_our_lone_work(node: QuorumState, record: Record) -> bool:

@@ -134,7 +134,7 @@ class ModelCheck:
         node, head = self.node, page.records[-1] if page.records else None
         if self.rival and register.revert:
             is_lone = page.peer == self.rival and lone_work.find(node, register, page.records)
-            is_level = head and head.weight[:2] == head_of(register.chain).weight[:2]
+            is_level = head and register.chain and lone_work.is_level(register.chain, head.weight)
             return "" if is_lone and is_level else "another member's lone work is being tried"
         given_up = (self._trial.heads if self.rival else self._given_up).get(register.index)
         if head and given_up and page.peer not in (node.me, node.end.sealed_by):
