@@ -58,7 +58,6 @@ def test_everybody_is_told_who_is_awaited() -> None:
         "`p2pdiloco start` starts without them."
     )
     world.start(carl)
-    world.run(world.now + 0.6)
     carl.learner.stalled += 1
     world.run(world.now + 20)
     assert first.node.state.awaited.startswith(f"{said}carl is still loading. ")

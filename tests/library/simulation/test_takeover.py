@@ -321,7 +321,9 @@ def test_a_revoked_invite_witnesses_nothing(attack: str, is_revoked: bool) -> No
     (forger := ForgerWithWitness(world, faulty, attack)).begin()
     world.run(until=35.0)
     assert forger.is_followed
-    assert {forger.forged.isdisjoint(digests(world, m)) for m in honest} == {is_revoked}
+    for machine in honest:  # the first peer still has the work on trial
+        adopted = digests(world, machine) - world.node(machine.name).state.trial.unchecked.keys()
+        assert forger.forged.isdisjoint(adopted) == is_revoked
 
 
 def test_what_a_revoked_member_has_witnessed_in_time_is_kept() -> None:
