@@ -56,8 +56,8 @@ def invite_key(label: str) -> str:
 
 
 @cache
-def credential_for(peer: PeerId, invite: str) -> Credential:
-    grant = Grant(invite, NEVER, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, NEVER)))
+def credential_for(peer: PeerId, invite: str, expiry: int = NEVER) -> Credential:
+    grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, expiry)))
     return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
 
 

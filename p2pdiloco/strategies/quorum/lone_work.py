@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
-from p2pdiloco.protocol.lineage import Chain, Record, Weight
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.merge_limits import subject_of
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.wire import Head
@@ -27,7 +27,7 @@ class LoneWork:
     start: int
     duration_s: float
     flaw: str | None
-    has_revoked_witness: bool
+    has_lapsed_witness: bool
 
 
 def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
@@ -50,9 +50,9 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     began_s = speeds.began_s(node, lineage[first], head.invite)
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
-    is_revoked = _has_revoked_witness(node, head)
-    flaw = speeds.validation_error(head, makers, duration_s, is_revoked)
-    return LoneWork(head.invite, new.version, duration_s, flaw, is_revoked and bool(head.witnesses))
+    is_lapsed = _has_lapsed_witness(node, head)
+    flaw = speeds.validation_error(head, makers, duration_s, is_lapsed)
+    return LoneWork(head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses))
 
 
 def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list[Record]:
@@ -80,19 +80,12 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
 
 
 def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
-    """Whether the head is of lighter lone work that forks from our own."""
+    """Whether the head is of other, lighter lone work since the same witnessed merge as ours."""
     chain = register.chain
     if not (chain and chain.head and is_our_lone_work(node, chain.head)):
         return False
     is_fork = chain.digest_at(head.version) != head.digest
-    return is_fork and is_level(chain, head.weight) and head.weight < chain.weight
-
-
-def is_level(chain: Chain, weight: Weight) -> bool:
-    """Whether a lineage of this weight has our witnessed merges, or all but the last, which a
-    contributor can miss in an outage."""
-    levels = list(dict.fromkeys(record.weight[:2] for record in chain.records))
-    return weight.epoch == chain.weight.epoch and weight[:2] in levels[-2:]
+    return is_fork and chain.weight[:2] == head.weight[:2] and head.weight < chain.weight
 
 
 def is_our_lone_work(node: QuorumState, record: Record) -> bool:
@@ -116,7 +109,7 @@ def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) ->
     """Whether a record needs no check. Witnesses do not sign a merge's own tokens, so a witnessed
     one needs its parent, which shows their limit."""
     is_witnessed = bool(record.witnesses) and (record.version == 1 or record is not lineage[0])
-    if is_witnessed and _has_revoked_witness(node, record):
+    if is_witnessed and _has_lapsed_witness(node, record):
         ours = [part for part in record.signers if part.peer == node.me]
         is_witnessed = _is_checked(node, record) or any(
             has_witnessed(node.signer, node.config, subject_of(record), part) for part in ours
@@ -125,11 +118,16 @@ def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) ->
     return is_witnessed or is_own or _is_target(node, record)
 
 
-def _has_revoked_witness(node: QuorumState, record: Record) -> bool:
-    """Whether the record's weight rests on a revoked key, which may have signed it since."""
+def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
+    """Whether the record's weight rests on a key that is revoked, or whose invite has expired and
+    which this node does not know as a member. Such a key may have signed it since."""
     shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
-    orders = node.orders if node.config.has_protocol_8 else None
-    return any(orders and orders.revocation_of(each.peer, each.invite) for each in shown)
+    now_s = node.now + node.clock_offset_s
+    return node.config.has_protocol_8 and any(
+        (node.orders and node.orders.revocation_of(each.peer, each.invite))
+        or (each.grant.expires_at < now_s and node.invite_of(each.peer) != each.invite)
+        for each in shown
+    )
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:

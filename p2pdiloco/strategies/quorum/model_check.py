@@ -73,7 +73,7 @@ class ModelCheck:
         """The invites on trial."""
         self._donors: dict[int, PeerId] = {}
         self._reason = ""
-        self._duration_s = self._following_since = 0.0
+        self._work_since = self._following_since = 0.0
         self._is_kept: bool | None = None
         self._is_scoring = False
         self._fetches_early = True
@@ -134,7 +134,7 @@ class ModelCheck:
         node, head = self.node, page.records[-1] if page.records else None
         if self.rival and register.revert:
             is_lone = page.peer == self.rival and lone_work.find(node, register, page.records)
-            is_level = head and register.chain and lone_work.is_level(register.chain, head.weight)
+            is_level = head and head.weight[:2] == head_of(register.chain).weight[:2]
             return "" if is_lone and is_level else "another member's lone work is being tried"
         given_up = (self._trial.heads if self.rival else self._given_up).get(register.index)
         if head and given_up and page.peer not in (node.me, node.end.sealed_by):
@@ -151,7 +151,7 @@ class ModelCheck:
         if not (self.rival or node.refused_work.over(PeerId(work.invite), node.now)):
             return "its lone work has failed the check"
         period_s = node.times.inner_steps * node.pace_s()
-        is_new = register.index not in self._trial.heads and not work.has_revoked_witness
+        is_new = register.index not in self._trial.heads and not work.has_lapsed_witness
         is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
         if is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1:
             return "it has merged alone while others can merge with each other"
@@ -177,7 +177,7 @@ class ModelCheck:
         if self.stage is Stage.RETURNING or not self._joins(PeerId(work.invite)):
             self._fetched.add(register.index)
             return False
-        self._duration_s = max(self._duration_s, work.duration_s)
+        self._work_since = min(self._work_since, self.node.now - work.duration_s)
         self._trial.awaited.add(register.index)
         if self.stage is not Stage.FOLLOWING:
             self._donors[register.index] = page.peer
@@ -291,7 +291,7 @@ class ModelCheck:
         return [self.node.registers[p] for p in sorted(self._trial.heads)]
 
     def _begin(self) -> None:
-        self.stage, self._makers, self._duration_s = Stage.PREPARING, [], 0.0
+        self.stage, self._makers, self._work_since = Stage.PREPARING, [], self.node.now
         self._is_kept, self._before, self._num_failures = None, None, 0
         self._score_at, self._epoch, self._fetched = self.node.now, self.node.epoch, set()
         if self._last_score.digests == tuple(head_of(r.chain).digest for r in self.node.registers):
@@ -330,7 +330,9 @@ class ModelCheck:
         if any(
             r.busy or (r.index in self._trial.awaited and self._is_on_offer(r)) for r in lacking
         ):
-            if waited_s < min(max(self._duration_s, FOLLOW_S[0]), FOLLOW_S[1]):
+            if waited_s < min(
+                max(self._following_since - self._work_since, FOLLOW_S[0]), FOLLOW_S[1]
+            ):
                 return
             self._refuse("it could not be fetched in time")
         elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:

@@ -1,9 +1,11 @@
 """In a run that counts by invite, one member cannot take the run, and a lone one trains on."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.events import ModelScored
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Revocation
@@ -20,7 +22,7 @@ from p2pdiloco.simulation.takeover import (
     run_takeover_trial,
 )
 from p2pdiloco.simulation.trial import finish
-from p2pdiloco.simulation.world import World
+from p2pdiloco.simulation.world import EPOCH_S, World
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
@@ -250,7 +252,13 @@ def heads_of(world: World, machine: Machine) -> set[str]:
     return {head.digest for head in world.node(machine.name).state.heads}
 
 
-def split_pair(seed: int, losses: tuple[float, float], monkeypatch) -> tuple[World, list[Machine]]:
+def witnessed(world: World, machine: Machine) -> set[str]:
+    return {digest for digest in digests(world, machine) if world.records[digest].witnesses}
+
+
+def split_pair(
+    seed: int, losses: tuple[float, float], monkeypatch, misses_merge: bool = False
+) -> tuple[World, list[Machine]]:
     """Two members train apart, to these losses. The first is faster, and has any first peer."""
     world = new_members(seed)
     heavy, light = pair = list(world.machines.values())[:2]
@@ -266,8 +274,10 @@ def split_pair(seed: int, losses: tuple[float, float], monkeypatch) -> tuple[Wor
     for machine in (heavy, light, *(m for m in world.machines.values() if m.is_observer)):
         world.start(machine)
     world.run(until=12.0)
-    while len({world.node(machine.name).state.heads for machine in pair}) > 1:
+    while heads_of(world, heavy) != heads_of(world, light):
         world.run(until=world.now + 0.1)
+    while misses_merge and not witnessed(world, heavy) > witnessed(world, light):
+        world.run(until=world.now + 0.005)
     world.run(until=inflict(world, [(world.now, Partition((light.name,), 45.0))]))
     return world, pair
 
@@ -281,6 +291,27 @@ def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, mo
         assert better & digests(world, machine) and not worse & digests(world, machine)
     assert all(world.records[head.digest].witnesses for head in world.node(heavy.name).state.heads)
     finish(world)
+
+
+def test_no_loss_makes_a_member_give_up_a_witnessed_merge(monkeypatch) -> None:
+    world, (heavy, light) = split_pair(WITHOUT, (1.9, 1.0), monkeypatch, misses_merge=True)
+    merges = witnessed(world, heavy)
+    assert merges > witnessed(world, light)
+    world.run(until=world.now + 40)
+    assert merges <= witnessed(world, heavy)
+
+
+def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while() -> None:
+    world, alone, others = left_alone(WITHOUT)
+    world.run(until=60.0)
+    alone.disk.full = True
+    world.run(until=90.0)
+    for machine in others:
+        world.start(machine)
+    world.run(until=110.0)
+    assert all(world.node(machine.name).state.trial.fragments for machine in others)
+    world.run(until=190.0)
+    world.checkers.merged_since(110.0)
 
 
 def test_a_refusal_costs_no_work_unless_the_refuser_has_better(monkeypatch) -> None:
@@ -298,32 +329,51 @@ def test_a_refusal_costs_no_work_unless_the_refuser_has_better(monkeypatch) -> N
 class ForgerWithWitness(Forger):
     """One of its keys shows a second invite."""
 
+    expiry = NEVER
+
     def _with_invite(self, parent: Record | None, record: Record) -> Record:
         record = super()._with_invite(parent, record)
         key = next(part.peer for part in record.contributors if part.peer != record.synchronizer)
-        shown = (*record.credentials, credential_for(key, SECOND_INVITE))
+        shown = (*record.credentials, credential_for(key, SECOND_INVITE, self.expiry))
         return replace(record, credentials=shown, voucher=None)
 
 
 @pytest.mark.parametrize(
-    ("attack", "is_revoked"),
-    [(ATTACKS[1], True), (ATTACKS[2], True), pytest.param(ATTACKS[1], False, marks=EXHAUSTIVE)],
+    ("attack", "invite"),
+    [
+        *((attack, invite) for attack in ATTACKS[1:] for invite in ("revoked", "expired")),
+        pytest.param(ATTACKS[1], "valid", marks=EXHAUSTIVE),
+    ],
 )
-def test_a_revoked_invite_witnesses_nothing(attack: str, is_revoked: bool) -> None:
+def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str) -> None:
     world = new_members(WITH_FIRST_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**6)
     faulty, *honest = world.machines.values()
     world.start_all()
     world.run(until=12.0)
-    if is_revoked:
+    if invite == "revoked":
         world.owner.issue(Revocation(invites=(SECOND_INVITE,)))
     world.run(until=15.0)
-    (forger := ForgerWithWitness(world, faulty, attack)).begin()
+    forger = ForgerWithWitness(world, faulty, attack)
+    forger.expiry = int(EPOCH_S + 12) if invite == "expired" else NEVER
+    forger.begin()
     world.run(until=35.0)
     assert forger.is_followed
     for machine in honest:  # the first peer still has the work on trial
         adopted = digests(world, machine) - world.node(machine.name).state.trial.unchecked.keys()
-        assert forger.forged.isdisjoint(adopted) == is_revoked
+        assert forger.forged.isdisjoint(adopted) == (invite != "valid")
+
+
+def test_members_whose_invites_have_expired_go_on_witnessing(monkeypatch) -> None:
+    expiring = partial(credential_for, expiry=int(EPOCH_S + 5))
+    monkeypatch.setattr("p2pdiloco.simulation.machine.credential_for", expiring)
+    world = new_members(WITH_FIRST_PEER)
+    world.start_all()
+    world.run(until=12.0)
+    num_trials = world.model_checks.num_trials
+    world.run(until=30.0)
+    world.checkers.merged_since(20.0)
+    assert world.model_checks.num_trials == num_trials
 
 
 def test_what_a_revoked_member_has_witnessed_in_time_is_kept() -> None:
