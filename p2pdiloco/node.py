@@ -337,8 +337,7 @@ class Node:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
-        """Announces that we leave: to all, or in a large swarm to who waits for us and a few
-        more."""
+        """Says that we leave: to all, or in a large swarm to who awaits us and a few more."""
         state, waiting = self.state, self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:

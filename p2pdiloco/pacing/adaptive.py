@@ -29,8 +29,7 @@ PERIOD_LONG_S = 40.0
 """Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
 frequent sparse merges train better than rare dense ones."""
 COPIES = 4
-"""The contributions' worth that a member uploads per period: its own, and a merge of thrice
-that."""
+"""A member's uploads per period, in contributions: its own, and a merge of thrice that."""
 LINK_SHARE = 0.3
 """The share of the median uplink that rounds may take. The load is uneven: a member that
 synchronizes several fragments sends more than twice the average."""
@@ -87,8 +86,7 @@ class Payloads:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """What the plan rests on. Uplinks are in bytes per second, and what is unknown is 0 or left
-    out."""
+    """What the plan rests on. Uplinks are in bytes per second; unknowns are 0 or left out."""
 
     steps_s: Sequence[float]
     """The step times of the active learners, including ours."""
@@ -254,8 +252,7 @@ def _full_bounds(budget: LinkBudget, measured: Measurements) -> list[tuple[float
 
 
 def _full_density(budget: LinkBudget, measured: Measurements, period_s: float) -> tuple[float, str]:
-    """Returns the density that fills our uplink, or the median one, since all download what we
-    add."""
+    """Returns the density that fills our uplink, or the median one, as all download our part."""
     uplink = min(measured.own_uplink, _median_uplink(measured))
     whose = "this uplink" if uplink == measured.own_uplink else "the median uplink"
     return budget.density(period_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"

@@ -128,8 +128,7 @@ class LoadForecast:
         num_answers: int = 0,
         num_late: int = 0,
     ) -> None:
-        """Records a second. `rate` counts the requests that came, `num_answers` those that
-        ended."""
+        """Records a second, in which `rate` requests came and `num_answers` ended."""
         before = self._averages or [rate] * len(MEMORIES_S)
         self._averages = [
             rate + exp(-1 / memory_s) * (average - rate)
@@ -144,8 +143,7 @@ class LoadForecast:
         return self._unfitted_s >= REFIT_S and len(self._seconds) >= 2 * self._sync.length.seconds
 
     def fit(self, extra_late: Sequence[float]) -> None:
-        """Fits the forecast, given the share of answers that a sync makes late at each load
-        level."""
+        """Fits the forecast, given the share of answers that a sync delays at each load."""
         costs = self._costs(extra_late)
         rows = [second.features for second in self._seconds][: len(costs)]
         regression = _Regression(rows)

@@ -96,8 +96,7 @@ class MixPlan(RoundPlan):
     mix2_s: float
     """The time that a learner is expected to wait in the Mix2 of a round."""
     mix2_rounds: int
-    """The rounds from one Mix2 to the next. It is a power of two, so that differing plans
-    overlap."""
+    """The rounds from one Mix2 to the next: a power of two, so that differing plans overlap."""
 
 
 def plan_mixes(

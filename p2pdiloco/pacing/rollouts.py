@@ -41,8 +41,7 @@ class RolloutPlan(RoundPlan):
 def plan_waits(
     times: SyncTimes, payloads: Payloads, measured: Measurements, num_members: int, work_s: float
 ) -> RolloutPlan:
-    """Plans an rl round. `work_s` is the time from a merge until the next round, or 0 if
-    unknown."""
+    """Plans an rl round. `work_s` is the time from a merge to the next round; 0 if unknown."""
     budget = LinkBudget(
         num_values=payloads.num_values,
         largest_share=1.0,

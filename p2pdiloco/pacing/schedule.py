@@ -110,8 +110,7 @@ def has_median_done(steps: Sequence[int], due: int) -> bool:
 
 
 DEFERRING_SHARE = 0.125
-"""The share of learners beyond which their requests put a round off; of fewer than eight, one
-does."""
+"""The share of learners beyond which requests put a round off; of under eight, one does."""
 
 
 def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> bool:

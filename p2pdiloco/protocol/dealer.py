@@ -59,14 +59,12 @@ class Dealer:
         self._next: int | None = None
         """The block after the learner's last one."""
         self._news = deque([Spans()], maxlen=NEWS_BEATS)
-        """The blocks that the learner has read in each of the last heartbeat periods, the newest
-        first."""
+        """The blocks that were read in each recent heartbeat period, the newest first."""
         self._step_blocks = 1
         self._dealt: list[Span] = []
 
     def save(self) -> list[int]:
-        """Returns the read blocks to save. Unmerged ones are left out, since a restart loses
-        them."""
+        """Returns the read blocks to save, without the unmerged ones, which a restart loses."""
         return list(flattened(Spans(self._unmerged).outside(self._read)))
 
     def resume(self, saved: Sequence[int]) -> None:
@@ -158,8 +156,7 @@ class Dealer:
             taken.add(span)
 
     def _free_place(self, taken: Spans, num_blocks: int) -> Span:
-        """Returns free blocks of the earliest epoch that has some; if possible, those after
-        ours."""
+        """Returns free blocks of the earliest epoch that has some, preferably after ours."""
         epoch_blocks, rng = self._deck.epoch_blocks, self._node.rng
         first = taken[0][1] if taken and taken[0][0] == 0 else 0
         start = first - first % epoch_blocks

@@ -52,8 +52,7 @@ class Settlement:
     """("rejected" | "lost", reason) -> tokens; with `merged` they sum to `tokens`."""
 
     def add(self, tokens: int, merged: int, offered: int, kind: str, reason: str) -> None:
-        """Adds tokens. Those that were `offered` to a round and not merged are `kind` for
-        `reason`."""
+        """Adds tokens. Those `offered` to a round and not merged are `kind` for `reason`."""
         offered = min(max(offered, merged), tokens)
         self.tokens += tokens
         self.merged += merged
@@ -167,8 +166,7 @@ class Ledger:
             carried[next_oldest] += carried.pop(oldest)
 
     def share(self, fragment: int, version: int) -> None:
-        """Counts the tokens carried up to `version` as merged, since another node has mixed
-        them."""
+        """Counts the tokens carried up to `version` as merged: another node has mixed them."""
         for made in [v for v in self.carried[fragment] if v <= version]:
             tokens = self.carried[fragment].pop(made)
             settlement = self._withdraw(fragment, made)

@@ -56,8 +56,7 @@ class Signer(Protocol):
 
 
 class Weight(NamedTuple):
-    """The rank of a lineage: the heavier wins. The first two are 0 unless the run counts by
-    invite."""
+    """A lineage's rank: the heavier wins. The first two are 0 unless the run counts by invite."""
 
     epoch: int = 0
     tokens_witnessed: int = 0
@@ -84,13 +83,11 @@ class Contributor:
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
     """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
-    """The number that all keys of an invite share in this record, in a run that counts by
-    invite."""
+    """The number that an invite's keys share in this record, if the run counts by invite."""
 
 
 class Subject(NamedTuple):
-    """What a round's contributors sign in a run that counts by invite. The tokens are the
-    parent's."""
+    """What contributors sign in a run that counts by invite. The tokens are the parent's."""
 
     fragment: FragmentIndex
     version: Count
@@ -289,8 +286,7 @@ def unpack_record(data: bytes) -> Record:
 
 
 def check_record(record: Record, run_id: str, signer: Signer) -> None:
-    """Raises PeerError unless the record is of this run, signed by its synchronizer, and not too
-    long."""
+    """Raises PeerError unless the record is of this run, validly signed, and not too long."""
     num_bytes = len(record.signed_part) + len(record.signature)
     if num_bytes > RECORD_BYTES_MAX:
         raise PeerError(f"a merge record of {num_bytes} bytes; at most {RECORD_BYTES_MAX} are read")

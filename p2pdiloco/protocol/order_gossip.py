@@ -36,8 +36,7 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Drops revoked keys from the view. Those of a revoked invite time out, as the shell refuses
-    them."""
+    """Drops revoked keys from the view. A revoked invite's time out, as the shell refuses them."""
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 

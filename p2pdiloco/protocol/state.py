@@ -491,8 +491,7 @@ class CoreState:
         return 0.0
 
     def attempt(self, register: FragmentProgress) -> int:
-        """Returns the attempt that heartbeats report; only a strategy with elections has
-        several."""
+        """Returns the attempt that heartbeats report, which is 0 without elections."""
         return 0
 
     def share_to_keep(self, register: FragmentProgress) -> float:

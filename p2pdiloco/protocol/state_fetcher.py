@@ -42,8 +42,7 @@ class StateFetcher:
                 self.ask(register, node.me)
 
     def ask(self, register: FragmentProgress, peer: PeerId) -> None:
-        """Requests the peer's records, unless the fragment is busy or one of the two is in
-        backoff."""
+        """Requests the peer's records, unless the fragment is busy or either is in backoff."""
         node = self.node
         if register.busy or self._is_full(register) or node.now < register.retry_at or node.gone:
             return

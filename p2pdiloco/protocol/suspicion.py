@@ -33,8 +33,7 @@ ACCUSERS_MIN = 2
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One observation of a member. Positive `evidence` speaks for the fault, negative against
-    it."""
+    """An observation of a member. Positive `evidence` speaks for the fault, negative against."""
 
     peer: PeerId
     fault: Fault

@@ -19,8 +19,7 @@ COUNT_MAX = 2**63 - 1
 @dataclass
 class Tally:
     counts: dict[int, int] = field(default_factory=dict)
-    """The tokens of each member, by `tag_of_peer`. Beyond `MEMBERS_MAX`, the smallest is
-    dropped."""
+    """Each member's tokens, by `tag_of_peer`. Beyond `MEMBERS_MAX`, the smallest is dropped."""
     total: int = 0
 
     def add(self, me: PeerId, tokens: int) -> None:

@@ -40,8 +40,7 @@ version 8 has a common start, a trend in the outer step, and the rules of 0.4.""
 SLOW_LINKS_PROTOCOL_VERSION = 6
 """From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
 MESSAGE_BYTES_MAX = 64 * 1024
-"""The largest message. A heartbeat with `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings
-fits."""
+"""The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
 """With this many sightings per heartbeat, each of 1,000 members is named within seconds."""
 FRAGMENTS_MAX = 400

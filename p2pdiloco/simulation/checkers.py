@@ -136,8 +136,7 @@ class Checkers:
                 self._fences.pop((machine.name, action.fragment), None)
 
     def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
-        """Checks that a round older in (term, attempt) than one that was joined gets no
-        contribution."""
+        """Checks that a round with an older fence than a joined one gets no contribution."""
         assert machine.node
         chain = machine.node.state.registers[action.round.fragment].chain
         assert chain
@@ -195,8 +194,7 @@ class Checkers:
             raise self.broken(machine.name, f"{record} counts a contributor twice")
 
     def finished(self, machine: Machine) -> None:
-        """Checks that a member that leaves at the end has counted as merged what its lineage
-        says."""
+        """Checks that a finished member has counted as merged what its lineage says."""
         assert machine.node
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.ledger_adds_up(sight))
@@ -211,8 +209,7 @@ class Checkers:
             self.hold(machine.name, promises.ledger_meets_records(sight, merged))
 
     def woke(self, machine: Machine) -> None:
-        """Checks that a woken node handles its expired deadline, or the daemon would wake it in a
-        loop."""
+        """Checks that a woken node handles its deadline, or the daemon would spin."""
         node = machine.node
         if node and node.deadline is not None and node.deadline < machine.local(self.world.now):
             raise self.broken(machine.name, "it was woken and did not deal with its deadline")
@@ -341,8 +338,7 @@ class Checkers:
         self.hold("swarm", promises.taken_in_turns(merges, merges, tolerance))
 
     def took_some_turns(self, terms_min: int, share_max: float) -> None:
-        """Checks that after `terms_min` terms no machine has made more than `share_max` of the
-        merges."""
+        """Checks that after `terms_min` terms nobody has over `share_max` of the merges."""
         term_merges = self.world.swarm.term_merges
         terms = {term_of(record.version, term_merges) for record in self.world.records.values()}
         if len(terms) >= terms_min:
@@ -367,8 +363,7 @@ class Checkers:
                 raise self.broken("swarm", f"fragment {p} was not merged since {since:.1f} s")
 
     def resumed_since(self, since: float) -> None:
-        """Checks that all nodes train at full speed on one lineage, and every fragment was merged
-        again."""
+        """Checks that all train at full speed on one lineage, and every fragment has merged."""
         self.one_lineage()
         self.merged_since(since)
         for machine in self.world.learners:

@@ -65,8 +65,7 @@ class LastMix:
         self._repeat()
 
     def abandon(self) -> None:
-        """Abandons the last mix, since the run goes on. A mean under way still replaces our
-        state."""
+        """Abandons the last mix, as the run goes on. A mean under way still takes effect."""
         self._swaps = None
 
     def heard(self, sender: PeerId, told: Link) -> None:

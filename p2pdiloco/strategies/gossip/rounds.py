@@ -144,8 +144,7 @@ class Gossiper:
     # ---------------------------------------------------------------- what partners say
 
     def mixing(self, sender: PeerId, message: Mixing) -> None:
-        """Answers a partner's report. Raises PeerError for a fragment that the run does not
-        have."""
+        """Answers a partner's report. Raises PeerError for an unknown fragment."""
         answers = [link for told in message.links for link in self._link(sender, told)]
         self._tell(sender, answers)
 

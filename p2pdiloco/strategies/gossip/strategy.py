@@ -48,8 +48,7 @@ class GossipState(CoreState):
             self.plan = plan_mixes(self.config.times, sizes, measured, num_members)
 
     def _scale(self, heard: Sequence[Heartbeat], num_members: int) -> Scale:
-        """Returns the swarm's size and the run's length. A run without an end counts as half
-        done."""
+        """Returns the swarm's size and the run's length. An endless run counts as half done."""
         speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
         tokens = self.end_tokens or 2 * self.learner.run_tokens
         return Scale(

@@ -22,8 +22,7 @@ from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 AUDITS_PER_MERGE = 1 / 8
-"""The expected audits of a merge by all members together. Each repeats the contributors'
-uploads."""
+"""The expected audits of a merge by all members. Each repeats the contributors' uploads."""
 AUDITS_PER_ODD_MERGE = 2.0
 """The same for a merge that is final, stands out, or comes from an untried synchronizer."""
 AUDITS_PER_UNLIKE_MERGE = 4.0

@@ -233,8 +233,7 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
 
 
 def version_reached(node: QuorumState, register: QuorumRegister) -> None:
-    """Books the replica's new head in the ledger, and frees a contribution that it has
-    overtaken."""
+    """Books the new head in the ledger, and frees a contribution that it has overtaken."""
     if register.invited_to[0] == register.version > 0:
         node.add_sync_time(node.now - register.invited_at)
     if register.chain and register.chain.head:

@@ -124,8 +124,7 @@ class ModelCheck:
         return [record for record in records if record.version < work.start], reason
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
-        """Whether not to ask for an announced head, since its records would only be kept
-        waiting."""
+        """Whether not to ask for an announced head, whose records would only have to wait."""
         is_waiting = register.index in self._donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
@@ -322,8 +321,7 @@ class ModelCheck:
                 self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
-        """Goes on to the second score once all fragments are fetched, as a mix of ages scores
-        badly."""
+        """Goes on to the second score once all is fetched, as a mix of ages scores badly."""
         node = self.node
         waited_s = node.now - self._following_since
         lacking = (r for r in node.registers if r.index not in self._fetched)
@@ -341,8 +339,7 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """How long the first peer follows before it scores. Once the makers have gone, that is
-        0."""
+        """How long the first peer follows before it scores; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._makers)
         return max(OBSERVER_S, self._score_s / OBSERVER_DUTY) if is_growing else 0.0
 

@@ -116,8 +116,7 @@ class Round:
         return [p for p in self.invited if p not in self.reports and p not in self.refused]
 
     def report(self, peer: PeerId, report: ContributionReady, now: float) -> bool:
-        """Records a report. Returns whether it completes the quorum, and so opens the grace
-        window."""
+        """Records a report, and returns whether it completes the quorum."""
         if peer not in self.invited:
             return False
         if self.stage is not RoundStage.GATHERING:

@@ -111,8 +111,7 @@ class Speeds:
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Record | None:
-        """Returns the last merge before the lone work; None until another member has led a
-        merge."""
+        """Returns the last merge before the lone work; None until another member has led one."""
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 

@@ -121,8 +121,7 @@ class QuorumState(CoreState):
         return claims.believed(self, ready, self._leads) if self.has_several_invites else ready
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
-        """Returns the swarm's size and the run's length. A run without an end counts as half
-        done."""
+        """Returns the swarm's size and the run's length. An endless run counts as half done."""
         num_members = self.count_members(self.ready_peers) + self.ready
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
@@ -216,8 +215,7 @@ class QuorumState(CoreState):
         return self.config.keep_in_flight * scaling.keep_factor(members)
 
     def is_eligible(self, peer: PeerId) -> bool:
-        """Whether the peer may synchronize: it is alive, has not timed out lately, and is not
-        banned."""
+        """Whether the peer may synchronize: it is alive, not banned, and has not timed out."""
         if peer == self.me:
             return peer not in self.faulty
         is_awake = self.is_alive(peer) and self.idle.over(self.member_of(peer), self.now)
@@ -410,8 +408,7 @@ class QuorumState(CoreState):
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
-        """Whether to wait for slower learners' shares. They get as long again as the median
-        took."""
+        """Whether to wait for slower learners, who get as long again as the median took."""
         steps = [num for num, _ in self.learners(register, ready)]
         is_here = register.installed == register.version
         if not is_here or min(steps) >= self.window(register).opens:

@@ -113,8 +113,7 @@ class AdaptiveTiming(FixedTiming):
         return self.node.now + grace_s * _patience(round_) + 2 * quorum_s
 
     def pull_s(self, round_: Round) -> float:
-        """Returns a limit that drops a slow upload before the members give up on the
-        synchronizer."""
+        """Returns a limit that drops a slow upload before members give up on the round."""
         node = self.node
         if not node.plan:
             return super().pull_s(round_)

@@ -63,8 +63,7 @@ def _vouched(snapshot: SnapshotInfo, records: Sequence[Record], genesis_digest: 
 def adopted_chain(
     before: Chain | None, lineage: Sequence[Record], version: int, genesis_digest: str
 ) -> Chain:
-    """Returns the chain after loading `version` of `lineage`, with our older records that
-    connect."""
+    """Returns the chain after loading `version` of `lineage`, with our connecting records."""
     if not lineage:
         return Chain(0, genesis_digest)
     chain = Chain(lineage[0].version - 1, lineage[0].parent)
