@@ -12,12 +12,13 @@ from benchmarks.harness.launchers import Forked
 from benchmarks.harness.small_run import require_algorithm
 from benchmarks.harness.swarm import Swarm
 from benchmarks.lab import Host, Lab, Rate, open_lab
+from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.view import JsonObject
 
-SPEC = """
+SPEC = f"""
 name = "homes"
-defaults = "0.3"
+defaults = "{DEFAULTS}"
 [model.config]
 model_type = "llama"
 vocab_size = 256
@@ -95,9 +96,9 @@ def running_homes(layout: Layout, keep: Path | None = None) -> Iterator[Homes]:
         options = ["--relay", relay.ticket] if relay else []
         swarm = Swarm(root, SPEC, machine=owner, port=PORT, launcher=PACED, options=options)
         stack.enter_context(swarm)
-        require_algorithm(swarm.first.spec, "protocol 7: muon, sparse, mean, adaptive, autoscaled")
+        require_algorithm(swarm.first.spec)
         for host in hosts:
-            swarm.join(host.name, machine=host)
+            swarm.join(host.name, invite=swarm.first.invite_for(host.name), machine=host)
         yield Homes(lab, swarm, relay, vpn)
 
 
