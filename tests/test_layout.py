@@ -20,7 +20,5 @@ def test_a_package_names_parts_that_exist(package: Path) -> None:
     modules = {path.name for path in package.glob("*.py")}
     packages = {f"{path.parent.name}/" for path in package.glob("*/__init__.py")}
     named = set(re.findall(r"`(\w+\.py|\w+/)`", docstring))
-    rows = re.findall(r"^(\w+/?)  ", docstring, re.MULTILINE)
-    named |= {row if row.endswith("/") else f"{row}.py" for row in rows}
     assert named and named <= modules | packages
     assert all(ast.get_docstring(ast.parse(each.read_text())) for each in package.glob("*.py"))

@@ -1,6 +1,6 @@
-"""When a merge is due, and how long a busy machine may defer it. Read first:
+"""When a merge is due, and how long a busy machine may defer it.
 
-schedule  When a round is due, and may be put off.
-adaptive  The plan of a new run, which follows the `link_budget` and the `scaling` rules.
-pacer     Whether a merge would disturb this machine now, by one of the `policies`.
+`schedule.py` says when a round is due, and how far it may be put off. `adaptive.py` plans the
+rounds of a new run, by `link_budget.py` and `scaling.py`. `pacer.py` decides by one of the
+`policies.py` whether a merge would disturb this machine now.
 """

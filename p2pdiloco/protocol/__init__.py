@@ -1,7 +1,5 @@
-"""Pure state machines: events in, actions out, time as an argument. Read first:
+"""Pure state machines: events in, actions out, time as an argument.
 
-events      What a node handles; `actions` is what it does, and `wire` what it sends.
-state       What all parts of a node share; `register` has that of one fragment.
-lineage     Merge records, their chain, and which of two chains wins.
-membership  Who is there, from heartbeats and gossiped sightings.
+A node handles `events.py`, answers with `actions.py`, and sends the messages of `wire.py`. Its
+parts share `state.py`. Go on with `lineage.py`, for merge records and which of two chains wins.
 """

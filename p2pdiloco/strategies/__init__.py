@@ -1,5 +1,5 @@
-"""Strategies that combine learners. `node.strategy_of` picks one. Read first:
+"""Strategies that combine learners.
 
-base     The interface: events and messages in, deadline and actions out.
-quorum/  The default: quorum merges by a rotating synchronizer.
+`base.py` has the interface, and `p2pdiloco.node.strategy_of` picks one. Read `quorum/`, the
+default, before `gossip/`. `hybrid.py` joins the two.
 """

@@ -1,5 +1,5 @@
-"""Mixing with partners: Factored Gossip DiLoCo (arXiv 2606.22768). Read first:
+"""Mixing with partners: Factored Gossip DiLoCo (arXiv 2606.22768).
 
-topology  The partners and weights of each round.
-rounds    A round, whose exchanges are in `pair_exchange`; `last_mix` and `adoption` end a run.
+`topology.py` gives the partners and weights of each round. `rounds.py` runs a round, whose
+exchanges are in `pair_exchange.py`. `last_mix.py` and `adoption.py` end a run with one model.
 """

@@ -1,6 +1,6 @@
-"""Quorum merges by a rotating synchronizer: Decoupled DiLoCo (arXiv 2604.21428). Read first:
+"""Quorum merges by a rotating synchronizer: Decoupled DiLoCo (arXiv 2604.21428).
 
-round     One round: open, gather, pull, merge, commit.
-strategy  Routes events to the roles `synchronizer`, `contributor` and `follower`.
-trust     What is signed and bounded; `auditor` and `model_check` check the merges of others.
+Begin with `round.py`: open, gather, pull, merge, commit. `strategy.py` routes events to the roles
+`synchronizer.py`, `contributor.py` and `follower.py`. `trust.py` decides what is signed and
+bounded.
 """
