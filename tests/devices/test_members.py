@@ -11,7 +11,6 @@ import p2pdiloco
 from benchmarks.harness.daemons import wait_until
 from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
-from p2pdiloco.spec import DEFAULTS
 
 pytestmark = [
     pytest.mark.loopback,
@@ -37,7 +36,7 @@ def test_a_node_on_the_device_merges_with_one_on_the_cpu(device: str, tmp_path: 
 
 
 RL_SPEC = f"""
-{SPEC.replace(DEFAULTS, "0.3").replace("sequence_length = 32", "sequence_length = 64")}
+{SPEC.replace("sequence_length = 32", "sequence_length = 64")}
 inner_steps = 3
 [rl]
 num_groups = 3

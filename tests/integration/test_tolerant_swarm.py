@@ -10,13 +10,12 @@ from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco.display import short_id
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco.tasks.rl.checks import Reason
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 RL_SPEC = f"""
-{SPEC.replace(DEFAULTS, "0.3").replace("sequence_length = 32", "sequence_length = 64")}
+{SPEC.replace("sequence_length = 32", "sequence_length = 64")}
 inner_steps = 3
 [rl]
 num_groups = 6
@@ -51,7 +50,7 @@ def test_bf16_and_float32_learn_together_and_a_cheat_is_banned(tmp_path: Path) -
         wait_until("bf16 to be believed", lambda: has_replayed(whole, half))
         wait_until("bf16 to verify", lambda: has_replayed(half, whole))
         wait_until("both to learn", lambda: all(n.get()["reward_curve"] for n in (half, whole)))
-        assert half.get()["protocol_version"] == 6
+        assert half.get()["protocol_version"] == 8
         assert "in bfloat16" in half.words() and "in float32" in whole.words()
         assert not accusations(half) + accusations(whole)
 
