@@ -139,10 +139,14 @@ class Shares:
         self._shares.append(_Share(step, new))
         if len(self._shares) > SHARES_MAX:
             self._ended.append(self._shares.popleft())
-        self._drop_old()
 
     def set_version(self, version: int) -> None:
-        """Records that the learner has received this version of the model."""
+        """Records that the learner has received this version of the model. After a rollback or a
+        change of lineage, steps come again with new episodes."""
+        if self._version is not None and version <= self._version:
+            self._seen.clear()
+            if version < self._version:
+                self._shares = deque(share for share in self._shares if share.step <= version)
         self._version = version
         self._drop_old()
 
@@ -177,6 +181,7 @@ class Shares:
 
     def take_ended(self) -> list[ShareResult]:
         """Returns the results of the non-empty shares that ended since the last call."""
+        self._drop_old()  # not in `add`: a share may come just before the rollback to its version
         ended, self._ended = self._ended, []
         return [share.result(self._groups(share)) for share in ended if share.episodes]
 
@@ -184,7 +189,8 @@ class Shares:
         version = self._version
         if version is None:
             return None
-        return next((share for share in self._shares if share.step <= version), None)
+        usable = range(version - self._lag_max, version + 1)
+        return next((share for share in self._shares if share.step in usable), None)
 
     def _drop_old(self) -> None:
         if self._version is None:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from rl_builders import episode
 
 from p2pdiloco.tasks.rl.episodes import Episode
@@ -126,6 +127,27 @@ def test_what_came_before_is_not_learnt_from_again() -> None:
     taken = [make_step(some) for _ in range(2 * H)]
     assert sum(len(part.chosen) + len(part.alike) for part in taken) == 8
     assert not some.has_part
+
+
+@pytest.mark.parametrize("back_to", [1, 4, 5])
+def test_the_steps_that_come_again_after_a_rollback_are_learnt_from(back_to: int) -> None:
+    some = shares(version=None)
+    for step in [4, 5, *range(back_to, 7)]:
+        some.set_version(step)
+        some.add(step, group(0, (1.0, 0.0), step=step))
+        assert [make_step(some).chosen[0].episode.step for _ in range(H)] == [step] * H
+        assert not some.has_part
+
+
+def test_a_rollback_drops_the_undone_shares_and_keeps_one_that_came_just_before_it() -> None:
+    some = shares()
+    some.add(5, MIXED)
+    some.add(1, group(0, (1.0, 0.0), step=1))
+    some.set_version(1)
+    assert [make_step(some).chosen[0].episode.step for _ in range(H)] == [1] * H
+    some.set_version(5)
+    assert not some.has_part
+    assert [result.step for result in some.take_ended()] == [1]
 
 
 def test_no_more_shares_wait_than_may() -> None:
