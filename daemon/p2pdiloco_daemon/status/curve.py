@@ -15,7 +15,12 @@ class Curve:
         self._step = 0
 
     def add(self, step: int, value: float) -> None:
-        """Steps come in rising order. A point carries the last step of those it averages."""
+        """A point carries the last step of those it averages. A step before the last one, as after
+        a rollback, replaces the points from there on."""
+        if step < self._step:
+            self._points = [point for point in self._points if point[0] < step]
+            self._bucket.clear()
+            self._step = step
         if step == 0 and not (self._points or self._bucket):
             self._start = [(0, value)]
             return

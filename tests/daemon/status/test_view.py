@@ -485,6 +485,17 @@ def test_a_curve_keeps_its_bound_its_end_and_its_mean(num_values: int) -> None:
     assert not num_values or points[-1][0] == num_values
 
 
+@pytest.mark.parametrize(("num_values", "back_to"), [(9, 0), (9, 3), (1001, 3), (1001, 700)])
+def test_a_curve_forgets_what_a_rollback_has_undone(num_values: int, back_to: int) -> None:
+    curve = Curve()
+    for step in range(num_values):
+        curve.add(step, float(step >= back_to))
+    for step in range(back_to, back_to + 5):
+        curve.add(step, 0.0)
+    steps, values = zip(*curve.points(), strict=True)
+    assert list(steps) == sorted(set(steps)) and steps[-1] == back_to + 4 and not any(values)
+
+
 def test_a_full_curve_averages_neighbours() -> None:
     curve = Curve()
     for step in range(1, view.CURVE_POINTS_MAX + 1):

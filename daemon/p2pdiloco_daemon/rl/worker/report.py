@@ -95,6 +95,9 @@ class RecentEpisodes:
     def take(self, event: RolloutEvent) -> None:
         if isinstance(event, Transcribed):
             self.newest_first.appendleft(_episode(event))
+        elif isinstance(event, Installed):
+            while self.newest_first and self.newest_first[0].step > event.version:
+                self.newest_first.popleft()  # a rollback has undone it
 
 
 def _episode(told: Transcribed) -> Episode:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
-from p2pdiloco_daemon.rl.worker.messages import TurnPlayed
+from p2pdiloco_daemon.rl.worker.messages import Installed, Transcribed, TurnPlayed
 from p2pdiloco_daemon.rl.worker.report import RecentEpisodes
 from p2pdiloco_daemon.rl.worker.transcripts import PART_CHARACTERS_MAX, Transcriber
 from p2pdiloco_daemon.status import workers as shown
@@ -47,3 +47,12 @@ def test_few_episodes_are_decoded_and_kept() -> None:
     many = [episode_of("a", "b")] * 20
     assert len(after(*many)) == shown.EPISODES_MAX
     assert len(after(*many, apart_s=0.0)) == 1
+
+
+def test_the_episodes_that_a_rollback_has_undone_are_no_longer_shown() -> None:
+    recent = RecentEpisodes()
+    for step in (2, 3, 4, 5):
+        recent.take(Installed(step, 0.1))
+        recent.take(Transcribed(step, 0, 1.0, False, False, 1, '["1+1=", "2"]'))
+    recent.take(Installed(3, 0.1))
+    assert [episode.step for episode in recent.newest_first] == [3, 2]
