@@ -2,7 +2,9 @@
 
 import asyncio
 import inspect
+import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from types import ModuleType
 from typing import Any
@@ -117,12 +119,15 @@ def _functions(names: Mapping[str, Any], name: str, default: list[Function]) -> 
 def _weights(given: object, num_functions: int) -> list[float]:
     if given is None:
         return [1.0] * num_functions
-    if not isinstance(given, list | tuple) or len(given) != num_functions:
-        raise Misuse(
-            f"`reward_weights` must list a number for each of the {num_functions} reward "
-            f"functions, got {given!r:.100}"
-        )
-    return [float(weight) for weight in given]
+    with suppress(TypeError, ValueError):
+        if isinstance(given, list | tuple) and len(given) == num_functions:
+            weights = [float(weight) for weight in given]
+            if all(map(math.isfinite, weights)):
+                return weights
+    raise Misuse(
+        f"`reward_weights` must list a number for each of the {num_functions} reward "
+        f"functions, got {given!r:.100}"
+    )
 
 
 def _factory(names: Mapping[str, Any], own: list[Function]) -> Function | None:

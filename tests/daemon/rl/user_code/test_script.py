@@ -65,6 +65,12 @@ def test_what_only_the_running_script_knows_must_be_named_at_the_top(lines: list
     assert list(map(name_of, code.reward_funcs)) == ["ten"]
 
 
+@pytest.mark.parametrize("weights", ["[1]", "2", "[1, 'a']", "[1, None]", "[1, float('nan')]"])
+def test_weights_that_are_not_one_number_for_each_function_are_named(weights: str) -> None:
+    with pytest.raises(Misuse, match="`reward_weights` must list a number for each of the 2"):
+        code_of(script_with(f"GRPOConfig(reward_weights={weights})"))
+
+
 @pytest.mark.loopback
 @pytest.mark.parametrize(
     ("rules", "reward", "words"),
