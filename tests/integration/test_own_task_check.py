@@ -52,6 +52,7 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
     assert spec.protocol_version == COMMON_START_PROTOCOL_VERSION
     assert spec.code_digest == sha256_of(Path("rewards.py"))
     assert spec.code_digest in "".join(report.lines())
+    assert f"exactly {spec.sync.inner_steps} steps apart" in "".join(report.lines())
     assert (report.code.reward_min, report.code.reward_max) == (0, 1)
     assert report.model.num_trained_parameters > 0
 

@@ -196,7 +196,8 @@ class Report(BaseModel):
     def _merge_lines(self) -> list[str]:
         members = f"{MEMBERS} {'members like this one' if self.step else 'gaming cards'}"
         if self.method.adaptive:
-            head = f"at least {self.inner_steps} steps apart; with {members}:"
+            bound = "exactly" if self.task == "rl" else "at least"
+            head = f"{bound} {self.inner_steps} steps apart; with {members}:"
             lines = [
                 f"{each.uplink_mbit:3} Mbit/s: {_adaptive_words(each)}" for each in self.merges
             ]
