@@ -396,6 +396,15 @@ class Chain:
         return None
 
 
+def versions_to_pin(head: Record, snapshots: Iterable[int]) -> range:
+    """Returns the snapshot and the merges that lead to the witnessed merge before the lone `head`.
+    A member that has missed that merge and refuses the lone work can reach it in no other way."""
+    last = head.voucher.subject.version if head.voucher else 0
+    if not last or head.version - last >= RECORDS_KEPT:
+        return range(0)
+    return range(max((v for v in snapshots if v < last), default=last), last + 1)
+
+
 def check_links(records: Sequence[Record], fragment: int, check: Callable[[Record], None]) -> None:
     """Raises PeerError unless `records` are of this fragment, and each follows the one before."""
     for record in records:

@@ -9,8 +9,8 @@ from p2pdiloco.simulation.machine import INBOX_MAX, Machine
 from p2pdiloco.simulation.promises import at_most
 from p2pdiloco.simulation.runtime import Runtime
 
-MERGES_KEPT = SNAPSHOTS_KEPT * SNAPSHOT_EVERY
-"""Payloads of a fragment on disk."""
+MERGES_KEPT = (SNAPSHOTS_KEPT + 1) * SNAPSHOT_EVERY
+"""Payloads of a fragment on disk. One more snapshot and its merges may be pinned."""
 
 
 def out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | None:
@@ -22,7 +22,7 @@ def out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | N
         num_records = len(register.chain.records) if register.chain else 0
         if max(num_records, len(log.records)) > RECORDS_KEPT:
             return at_most("records", max(num_records, len(log.records)), RECORDS_KEPT)
-        if len(log.merges) > MERGES_KEPT or len(log.snapshots) > SNAPSHOTS_KEPT:
+        if len(log.merges) > MERGES_KEPT or len(log.snapshots) > SNAPSHOTS_KEPT + 1:
             return f"{len(log.merges)} merges and {len(log.snapshots)} snapshots are on disk"
     open_max = world.swarm.num_fragments if world.swarm.adaptive else world.swarm.overlap_steps
     kept = (

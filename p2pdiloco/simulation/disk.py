@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record
+from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record, versions_to_pin
 from p2pdiloco.protocol.orders import Order, amendment_of
 
 SNAPSHOT_EVERY = 4
@@ -89,9 +89,10 @@ class FragmentLog:
         self.records.pop(record.version - RECORDS_KEPT, None)
         newest = self.snapshots[-1].state.version
         if record.version % SNAPSHOT_EVERY == 0 or record.version - newest > SNAPSHOT_EVERY:
-            self.snapshots = [*self.snapshots, Snapshot(state, record)][-SNAPSHOTS_KEPT:]
-            oldest = self.snapshots[0].state.version
-            self.merges = {v: r for v, r in self.merges.items() if v > oldest}
+            held = {each.state.version: each for each in (*self.snapshots, Snapshot(state, record))}
+            oldest, pinned = [*held][-SNAPSHOTS_KEPT:][0], versions_to_pin(record, held)
+            self.snapshots = [each for v, each in held.items() if v >= oldest or v in pinned[:1]]
+            self.merges = {v: r for v, r in self.merges.items() if v > oldest or v in pinned[1:]}
 
     def offered(self) -> tuple[SnapshotInfo, ...]:
         """Returns the snapshots that this machine offers as a donor, newest first."""

@@ -19,7 +19,7 @@ from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
-"""The most snapshots of a fragment that a donor may offer. Ours offer at most five."""
+"""The most snapshots of a fragment that a donor may offer. Ours offer at most six."""
 
 _Page = tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]
 

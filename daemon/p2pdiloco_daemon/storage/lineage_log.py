@@ -26,6 +26,7 @@ from p2pdiloco.protocol.lineage import (
     check_record,
     describe,
     unpack_record,
+    versions_to_pin,
 )
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
@@ -81,6 +82,8 @@ class DeferredLog:
     """The last version at which all donors took a snapshot."""
     average: tuple[int, Callable[[], None]] | None = None
     """The size and the write of an average that waits for the next snapshot."""
+    pinned: range = range(0)
+    """The `versions_to_pin`, which stay wherever they are."""
 
     def fall_behind(self, state: FragmentState, record: bytes | None, saved_version: int) -> None:
         if self.newest is None:
@@ -89,8 +92,9 @@ class DeferredLog:
 
     def begin_period(self, version: int) -> None:
         oldest, self.shared_version = self.shared_version, version
-        self.merges = {v: each for v, each in self.merges.items() if v > oldest}
-        self.snapshots = {v: each for v, each in self.snapshots.items() if v >= oldest}
+        first = self.pinned[:1]
+        self.merges = {v: m for v, m in self.merges.items() if v > oldest or v in self.pinned}
+        self.snapshots = {v: s for v, s in self.snapshots.items() if v >= oldest or v in first}
 
 
 class LineageLog:
@@ -164,6 +168,7 @@ class LineageLog:
             if record.weight > switch.before:
                 self._restart(state, switch.records, ())
             return
+        deferred.pinned = versions_to_pin(record, (each.version for each in self.snapshots(p)))
         deferred.merges.pop(record.version, None)
         if deferred.newest is None and self._allows(p, len(payload)):
             with self._spending(p):
@@ -268,11 +273,11 @@ class LineageLog:
     def _save_snapshot(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int
     ) -> None:
-        missed = self._missed[state.fragment]
+        missed, deferred = self._missed[state.fragment], self._deferred[state.fragment]
         depth = self._depth if record else 0
-        self._store.save_snapshot(state, record, leased, missed, num_kept, depth)
+        self._store.save_snapshot(state, record, leased, missed, num_kept, depth, deferred.pinned)
         missed.clear()
-        self._deferred[state.fragment].snapshots.pop(state.version, None)
+        deferred.snapshots.pop(state.version, None)
 
     def keep_average(self, fragment: int, num_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write` now or with the next snapshot: an export cannot use an average that is

@@ -14,7 +14,7 @@
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
 atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
 longer replay give the same state. Disk use is bounded by 2 snapshots (3 in a robust run) and the
-merges since the oldest (sparse ones: up to two states' worth), plus what readers have leased.
+merges since the oldest (sparse ones: up to two states' worth), plus what is leased or pinned.
 
 All calls block; the shell makes them in a thread. Records are opaque bytes here.
 """
@@ -172,19 +172,20 @@ class Store:
         missed: Mapping[int, bytes] = MappingProxyType({}),
         num_merges_kept: int = 0,
         depth: int = 0,
+        pinned: range = range(0),
     ) -> None:
         """Saves a state with its record, then prunes older files.
 
         Merges after `leased` versions are kept, as are the snapshots of the first `LEASED_MAX`.
         `missed` are the records of merges that could not be written, by version. The newest
         `num_merges_kept` merges stay even if no snapshot precedes them. One more snapshot stays if
-        the others reach back fewer than `depth` versions.
+        the others reach back fewer than `depth` versions. So do the `versions_to_pin`.
         """
         self._write_snapshot(state, record)
         if missed:
             self._save_records(state.fragment, self._records(state.fragment) | dict(missed))
-        p, version = state.fragment, state.version
-        self._drop_old(p, leased, version - num_merges_kept, version - depth if depth else None)
+        reach = state.version - depth if depth else None
+        self._drop_old(state.fragment, leased, state.version - num_merges_kept, reach, pinned)
 
     def restart_log(
         self,
@@ -359,7 +360,12 @@ class Store:
         return versions_in(self._fragments[fragment], kind)
 
     def _drop_old(
-        self, fragment: int, leased: Sequence[int], kept_after: int, reach: int | None
+        self,
+        fragment: int,
+        leased: Sequence[int],
+        kept_after: int,
+        reach: int | None,
+        pinned: range,
     ) -> None:
         snapshots = self._versions(fragment, "snapshot")
         older, newest = snapshots[:-SNAPSHOTS_KEPT], snapshots[-SNAPSHOTS_KEPT:]
@@ -367,12 +373,12 @@ class Store:
             newest = [*older[-1:], *newest]
         kept = [*[v for v in leased if v in older][:LEASED_MAX], *newest]
         oldest = min([*kept, *leased, kept_after])
-        gone = [v for v in self._versions(fragment, "merge") if v <= oldest]
+        gone = [v for v in self._versions(fragment, "merge") if v <= oldest and v not in pinned]
         if gone:
             self._save_records(fragment, self._records(fragment))
         with disk_access(self._fragments[fragment]):
             for version in snapshots:
-                if version not in kept:
+                if version not in (*kept, *pinned[:1]):
                     self._path(fragment, version, "snapshot").unlink()
             for version in gone:
                 self._path(fragment, version, "merge").unlink()

@@ -293,12 +293,12 @@ def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, mo
     finish(world)
 
 
-def test_no_loss_makes_a_member_give_up_a_witnessed_merge(monkeypatch) -> None:
+def test_a_member_takes_the_witnessed_merge_before_the_work_that_it_refuses(monkeypatch) -> None:
     world, (heavy, light) = split_pair(WITHOUT, (1.9, 1.0), monkeypatch, misses_merge=True)
     merges = witnessed(world, heavy)
     assert merges > witnessed(world, light)
     world.run(until=world.now + 40)
-    assert merges <= witnessed(world, heavy)
+    assert merges <= witnessed(world, heavy) and merges <= witnessed(world, light)
 
 
 def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while() -> None:

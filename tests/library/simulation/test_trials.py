@@ -97,6 +97,11 @@ def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
     run_default_trial(seed)
 
 
+@pytest.mark.parametrize("seed", [1012, 1050, 1060])
+def test_members_agree_although_one_has_missed_the_last_witnessed_merge(seed: int) -> None:
+    assert run_default_trial(seed).model_checks.num_trials
+
+
 @pytest.mark.parametrize("seed", seeds(15, quick=1))
 def test_they_hold_with_the_settings_of_the_first_release(seed: int) -> None:
     run_trial(seed)

@@ -1,0 +1,60 @@
+"""Real shells and storage: two members that have trained apart find one lineage again."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
+from benchmarks.harness.virtual_swarm import Member
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.spec import SecuritySpec
+from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.storage import write_budget
+
+BY_INVITE = SecuritySpec(robust=True, members_only=True, by_invite=True)
+
+
+def records_of(shell: NodeShell) -> list[Record]:
+    return [record for r in shell.node.state.registers if r.chain for record in r.chain.records]
+
+
+def scoring(each: Member, refuses: bool) -> Member:
+    """If it `refuses`, the member finds that any lone work of another doubles the loss."""
+
+    def tamper(shell: NodeShell) -> None:
+        async def score(anchors: object) -> Measured:
+            lone = {r.synchronizer for r in records_of(shell) if not r.witnesses}
+            return Measured(2.0 if refuses and lone - {shell.node.state.me} else 1.0)
+
+        shell.held_out_loss = score
+
+    return replace(each, tamper=tamper)
+
+
+@pytest.mark.parametrize("bytes_per_day", [write_budget.BYTES_PER_DAY, 1], ids=["disk", "memory"])
+def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_day)
+    swarm = drifting_swarm(tmp_path, **SCALED_RUN, security=BY_INVITE)
+
+    def witnessed(name: str) -> set[Record]:
+        return {record for record in records_of(swarm.shells[name]) if record.witnesses}
+
+    async def scenario() -> None:
+        swarm.start(scoring(member(swarm, "anna"), False), scoring(member(swarm, "bert"), True))
+        await swarm.train(10)
+        while not (missed := witnessed("anna") - witnessed("bert")):
+            await swarm.train(0.005)
+        swarm.network.hung.add(swarm.peer("bert"))
+        await swarm.train(100)
+        last = missed.pop()
+        assert last not in witnessed("bert")
+        assert swarm.nodes["anna"].versions[last.fragment] > last.version + 32
+        swarm.network.hung.clear()
+        await swarm.train(30)
+        assert last in witnessed("anna") & witnessed("bert")
+
+    swarm.play(scenario)
