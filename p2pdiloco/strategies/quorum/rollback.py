@@ -86,7 +86,7 @@ class Rollbacks:
     def _check_usurped(self, register: QuorumRegister, chain: Chain) -> None:
         if self.node.end.sealed_by or not is_usurped(self.node, chain.records):
             self._usurped.discard(register.index)
-        elif register.index not in self._usurped:
+        elif register.index not in self._usurped and not register.revert:
             self._usurped.add(register.index)
             self.begin(register, chain.version + 1, "faulty members made most of it alone")
 
@@ -124,7 +124,8 @@ def sound_part(
         return None
     if not node.faulty or chain is None:
         return records
-    if is_usurped(node, records) and (revert or not is_usurped(node, chain.records)):
+    seeks_another = revert and revert.version > chain.version  # else it undoes what it can
+    if is_usurped(node, records) and (seeks_another or not is_usurped(node, chain.records)):
         return None
     oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
     if revert:

@@ -102,6 +102,11 @@ def test_members_agree_although_one_has_missed_the_last_witnessed_merge(seed: in
     assert run_default_trial(seed).model_checks.num_trials
 
 
+def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> None:
+    world = run_default_trial(10111)
+    assert all(world.node(machine.name).state.proofs for machine in world.up)
+
+
 @pytest.mark.parametrize("seed", seeds(15, quick=1))
 def test_they_hold_with_the_settings_of_the_first_release(seed: int) -> None:
     run_trial(seed)
