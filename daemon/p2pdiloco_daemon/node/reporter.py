@@ -217,6 +217,7 @@ class Reporter:
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
             num_silent=len(others) - num_alive,
+            is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
             learning=rollouts[0] if rollouts else None,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),

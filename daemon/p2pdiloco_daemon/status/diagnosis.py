@@ -91,6 +91,8 @@ class Facts:
     num_silent: int = 0
     """These three count the other nodes that train, and have not left."""
 
+    is_step_overdue: bool = False
+    """Whether an rl step takes much longer than those before it."""
     learning: Learning | None = None
     """That of all members, which only the first peer has."""
     poor_gain: GainEstimate | None = None
@@ -427,6 +429,18 @@ def _training(facts: Facts) -> Finding:
 # ---------------------------------------------------------------- problems of the whole run
 
 
+def _step_overdue(facts: Facts) -> Finding | None:
+    is_followed = facts.condition is Condition.FOLLOWING and facts.num_ready
+    if not (facts.is_step_overdue and (is_followed or _should_train(facts))):
+        return None
+    return Finding.of(
+        Cause.STEP_OVERDUE,
+        "This step takes much longer than those before it.",
+        "",
+        "The synchronizer's page shows which trajectories it waits for. Restarting it is safe.",
+    )
+
+
 def _not_learning(facts: Facts) -> Finding | None:
     if (last := facts.learning) is None or last.steps_unlearnt < UNLEARNT_STEPS:
         return None
@@ -486,6 +500,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _isolated,
     _training,
     _gpu_unused,
+    _step_overdue,
     _not_learning,
     _little_gain,
 )

@@ -48,6 +48,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "dead": {"learner_death": NO_FILE, "is_learner_starting": True},
     "killed": {"learner_death": "the learner process ended: killed by SIGKILL (out of memory?)"},
     "still": {"learner_still_s": 60.0},
+    "overdue": {"is_step_overdue": True},
     "script": {"is_script": True},
     "detached": {"why_detached": "the script has ended", "is_learner_starting": True},
     "no_worker": {"rollouts_death": "the rollout worker ended: exit code 1; no vLLM here"},
@@ -122,6 +123,8 @@ swarm old_driver           | training  | training gpu_unused           | driver 
 start old_driver           | starting  | starting                      | Starting
 swarm short                | training  | training little_gain          | 12 merges and 60 bits
 first short                | following | following little_gain         | unlikely to beat
+swarm overdue              | training  | training step_overdue         | much longer than those
+swarm overdue paused       | paused    | paused                        | Paused until 18:00.
 first failing              | following | following not_learning        | gives no reward
 first stale                | following | following not_learning        | too old
 first cut                  | following | following not_learning        | cuts off 90%
