@@ -57,9 +57,9 @@ def _has_item(machine: Machine, transfer: Transfer) -> bool:
     """Whether the machine has the current item, in memory or on disk."""
     if record := transfer.record():
         return machine.has_merge(record)
-    assert transfer.catch_up.snapshot
-    logs = machine.disk.logs_of(transfer.catch_up.fragment)
-    return any(log.has_snapshot(transfer.catch_up.snapshot) for log in logs)
+    p, info = transfer.catch_up.fragment, transfer.catch_up.snapshot
+    assert info
+    return info in machine.offered(p) or any(e.has_snapshot(info) for e in machine.disk.logs_of(p))
 
 
 def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
@@ -233,7 +233,7 @@ class ActionHandlers:
             records = tuple(loaded[0].records) if (loaded := log.load()) else ()
             answer = events.RecordsFetched(peer, fragment, records, log.offered())
         else:
-            offered = other.disk.fragments[fragment].offered()
+            offered = other.offered(fragment)
             after = min([action.after_version, *(s.version - 1 for s in offered[:1])])
             records = other.node.records_after(fragment, max(0, after))
             answer = events.RecordsFetched(peer, fragment, records, offered)

@@ -14,6 +14,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.credentials import NEVER, Credential, Grant, credential_bytes, grant_bytes
 from p2pdiloco.protocol.deck import BEGUN_KEPT
+from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.lineage import Record
@@ -322,6 +323,15 @@ class Machine:
         """Whether its shell talks to the other one, by the orders that it has heard of."""
         orders = self.node.state.orders if self.node and other is not self else None
         return orders is None or orders.revocation_of(other.name, other.invite) is None
+
+    def offered(self, fragment: int) -> tuple[SnapshotInfo, ...]:
+        """Returns the snapshots on disk, and the current state if the log does not lead to it."""
+        log, held = self.disk.fragments[fragment], self.replica[fragment]
+        since = log.snapshots[-1].state.version if log.snapshots else -1
+        if not held or self.disk.waiting or fragment in self.rotten:
+            return log.offered()
+        has_gap = any(v not in log.merges for v in range(since + 1, held.version + 1))
+        return (SnapshotInfo(held.version, held.digest),) * has_gap + log.offered()
 
     def has_merge(self, record: Record) -> bool:
         """Whether the merge's payload is in memory or on disk."""

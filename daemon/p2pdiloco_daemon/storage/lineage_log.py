@@ -310,6 +310,11 @@ class LineageLog:
         found |= {state.version: SnapshotInfo(state.version, state.digest) for state, _ in held}
         return [found[version] for version in sorted(found, reverse=True)]
 
+    def has_gap(self, state: FragmentState) -> bool:
+        """Whether neither the disk nor memory leads to this state, as after a failed write."""
+        p, held = state.fragment, self._deferred[state.fragment]
+        return not (p in self._switches or held.newest or self._store.leads_to(p, state.version))
+
     def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
         held = self._deferred[fragment].merges.get(version)
         return held[1] if held and held[0].payload_digest == digest else None

@@ -386,9 +386,12 @@ class NodeStorage:
     # ---------------------------------------------------------------- what others may read
 
     def snapshots(self, fragment: int) -> tuple[SnapshotInfo, ...]:
-        """Lists the snapshots, newest first, or else the current state. Blocks."""
+        """Lists the snapshots, newest first. The current state is one if a failed write has left no
+        other way to it, since the merge that would repair the log may never come. Blocks."""
         stored, held = tuple(self.log.snapshots(fragment)), self.replica.state(fragment)
-        return (SnapshotInfo(held.version, held.digest),) if held and not stored else stored
+        if not held or (stored and (self.disk.is_waiting or not self.log.has_gap(held))):
+            return stored
+        return SnapshotInfo(held.version, held.digest), *stored
 
     async def read_merge(self, fragment: int, version: int, digest: str) -> Body | None:
         """Returns a merge payload to send. A large one is sent from its file."""

@@ -201,6 +201,8 @@ def test_a_full_disk_stops_no_training_and_is_told(
         assert storage.disk.error and "No space left" in storage.disk.error
         state = storage.replica.state(P)
         assert state and state.version == 3
+        assert [each.version for each in storage.snapshots(P)] == [3, 0]
+        assert await storage.state_body(P, 3, state.digest), "no log leads there"
         disk.is_full = False
         await apply_merges(storage, [4, 5])
         await all_written(storage)

@@ -301,7 +301,8 @@ def test_a_member_takes_the_witnessed_merge_before_the_work_that_it_refuses(monk
     assert merges <= witnessed(world, heavy) and merges <= witnessed(world, light)
 
 
-def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while() -> None:
+def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while(monkeypatch) -> None:
+    monkeypatch.setattr(Machine, "offered", lambda m, p: m.disk.fragments[p].offered())
     world, alone, others = left_alone(WITHOUT)
     world.run(until=60.0)
     alone.disk.full = True

@@ -102,6 +102,11 @@ def test_members_agree_although_one_has_missed_the_last_witnessed_merge(seed: in
     assert run_default_trial(seed).model_checks.num_trials
 
 
+@pytest.mark.parametrize("seed", [2001, pytest.param(10114, marks=pytest.mark.exhaustive)])
+def test_merges_that_a_disk_has_refused_reach_the_others(seed: int) -> None:
+    run_default_trial(seed)
+
+
 def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> None:
     world = run_default_trial(10111)
     assert all(world.node(machine.name).state.proofs for machine in world.up)
