@@ -4,7 +4,6 @@
 
     --seed 7        one episode on a new swarm of 4 nodes
     --seeds 0-99    as many, one after the other, on one living swarm
-    --recovery 40   so many kills of each kind, one at a time
     --settings 0.1.0  an earlier release's, instead of a new run's
 
 An episode draws its faults from its seed, waits until they are over, and then until all nodes train
@@ -17,17 +16,15 @@ import json
 import sys
 import time
 from collections.abc import Coroutine, Sequence
-from dataclasses import dataclass, field
-from itertools import pairwise
-from statistics import median, quantiles
+from dataclasses import dataclass
+from statistics import median
 from typing import Any
 
 from benchmarks.faults.chaos_faults import Fault, Kind, draw
 from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, Node, running_chaos_swarm, together
-from benchmarks.faults.chaos_watch import LOOK_EVERY_S, Look, Watch
-from benchmarks.harness.launchers import EXECUTED
-from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
-from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC_WITH_DATA, SPECS
+from benchmarks.faults.chaos_watch import Watch
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.small_run import SPEC_WITH_DATA, SPECS
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation import promises
@@ -46,11 +43,6 @@ a core, and on a machine where sixteen programs share two of them it took 90 s; 
 several times as long."""
 
 SETTLE_S = 300.0
-
-KILLS = (Kind.KILL_LEARNER, Kind.KILL_P2PD, Kind.KILL_DAEMON, Kind.KILL_DAEMON_AND_DISK)
-
-BESIDE_A_KILL_S = 20.0
-"""Gaps between merges that begin so soon after a kill are not usual ones."""
 
 
 @dataclass(slots=True)
@@ -73,17 +65,6 @@ class Episode:
             "moved_on_s": round(self.moved_on_s, 2),
             "healed_s": round(self.healed_s, 2),
         }
-
-
-@dataclass(slots=True)
-class Recoveries:
-    """Seconds, by what was killed."""
-
-    to_contribution: dict[Kind, list[float]] = field(
-        default_factory=lambda: {kind: [] for kind in KILLS}
-    )
-    pauses: list[float] = field(default_factory=list)
-    """Longest gap between merges of the others after their synchronizer was killed."""
 
 
 async def play(swarm: ChaosSwarm, watch: Watch, seed: int) -> Episode:
@@ -165,160 +146,23 @@ async def play_all(seeds: Sequence[int], spec: str) -> JsonObject:
         return {**machine(), "left_out": swarm.missing, "tokens": tokens, "episodes": episodes}
 
 
-# -------------------------------------------------------------------- how soon again
-
-
-async def recover(kills: int, spec: str) -> JsonObject:
-    """Kills one thing at a time, and waits until its node has been merged again."""
-    recoveries = Recoveries()
-    with running_chaos_swarm(NUM_NODES, spec, EXECUTED) as swarm:
-        watch = Watch(swarm)
-        await watch.heals({}, START_S)
-        for number in range(kills):
-            for kind in KILLS:
-                node = _victim(swarm, watch, kind, number)
-                await _beside(_kill_and_wait(swarm, watch, kind, node, recoveries), watch)
-                print(kind.name, node.name, recoveries.to_contribution[kind][-1], flush=True)
-                await watch.heals({}, HEAL_S)
-        await settle_and_leave(swarm, watch)
-    return {**machine(), **_figures(recoveries)}
-
-
-def _victim(swarm: ChaosSwarm, watch: Watch, kind: Kind, number: int) -> Node:
-    """For a kill of a daemon the synchronizer of the moment, else one after the other."""
-    nodes = list(swarm.nodes.values())
-    if kind is Kind.KILL_DAEMON:
-        for look in watch.looks.values():
-            post = look.status["synchronizer"]
-            for node in nodes:
-                if post and watch.looks[node.name].status["peer_id"] == post["peer"]:
-                    return node
-    return nodes[(number + KILLS.index(kind)) % len(nodes)]
-
-
-async def _kill_and_wait(
-    swarm: ChaosSwarm, watch: Watch, kind: Kind, node: Node, recoveries: Recoveries
-) -> None:
-    before = watch.looks[node.name]
-    killed = time.monotonic()
-    if kind in (Kind.KILL_LEARNER, Kind.KILL_P2PD):
-        await node.kill_child(kind)
-    else:
-        await swarm.inflict(Fault(kind, (node.name,), 0.0, 0.0))
-    while not _is_back(before, now := watch.looks[node.name]):
-        await _look_again(killed, f"{node.name} is not back")
-    peer, back = now.status["peer_id"], now.at
-    while watch.contributed.get(peer, 0.0) < back:
-        await _look_again(killed, f"{node.name} is not merged")
-    recoveries.to_contribution[kind].append(watch.contributed[peer] - killed)
-    if kind is Kind.KILL_DAEMON:
-        recoveries.pauses.append(_longest_gap(sorted(watch.merges.values()), killed))
-
-
-async def _look_again(killed: float, what: str) -> None:
-    if time.monotonic() - killed > HEAL_S:
-        raise Broken(f"{what} {HEAL_S:.0f} s after the kill")
-    await asyncio.sleep(LOOK_EVERY_S)
-
-
-def _is_back(before: Look, now: Look) -> bool:
-    """Whether what was killed runs again."""
-    lives = [(look.learner_life, look.status["network"]["restarts"]) for look in (before, now)]
-    network = now.status["network"]["connected"]
-    return lives[0] != lives[1] and network and now.status["learner"]["state"] == "training"
-
-
-def _longest_gap(merges: Sequence[float], killed: float) -> float:
-    """Of those that end after the kill and begin before `BESIDE_A_KILL_S` have passed."""
-    gaps = [
-        later - earlier
-        for earlier, later in pairwise(merges)
-        if later > killed and earlier < killed + BESIDE_A_KILL_S
-    ]
-    return max(gaps, default=0.0)
-
-
-def _figures(recoveries: Recoveries) -> JsonObject:
-    return {
-        "to_contribution_s": {
-            kind.name.lower(): _spread(seconds)
-            for kind, seconds in recoveries.to_contribution.items()
-        },
-        "pause_of_the_others_s": _spread(recoveries.pauses),
-    }
-
-
-def _spread(seconds: Sequence[float]) -> JsonObject:
-    if len(seconds) < 2:
-        return {"n": len(seconds), "all": [round(each, 2) for each in seconds]}
-    return {
-        "n": len(seconds),
-        "median": round(median(seconds), 2),
-        "p95": round(quantiles(seconds, n=20, method="inclusive")[-1], 2),
-        "max": round(max(seconds), 2),
-    }
-
-
-# -------------------------------------------------------------------- report
-
-
-def _keep(part: str, result: JsonObject, settings: Settings) -> None:
-    """Replaces one part of the kept result, and the report of all parts."""
-    kept: JsonObject = read_json(OUTPUT)
-    kept[part] = result
-    write(OUTPUT, kept, _report(kept), settings, part)
-
-
-def _report(kept: JsonObject) -> str:
-    lines = ["# Real processes under chaos", ""]
-    lines += [f"{NUM_NODES} nodes, {NUM_FRAGMENTS} fragments, one machine.", ""]
-    if seeds := kept.get("seeds"):
-        lines += _report_of_seeds(seeds)
-    if recovery := kept.get("recovery"):
-        lines += _report_of_recovery(recovery)
-    return "\n".join(lines)
-
-
-def _report_of_seeds(seeds: JsonObject) -> list[str]:
+def _report(seeds: JsonObject) -> str:
     episodes = seeds["episodes"]
     faults = [fault for episode in episodes for fault in episode["faults"]]
     counts = [[kind.value, sum(kind.value in fault for fault in faults)] for kind in Kind]
     times = [
-        [name, *(_spread([e[key] for e in episodes])[stat] for stat in ("median", "p95", "max"))]
+        [name, median(e[key] for e in episodes), max(e[key] for e in episodes)]
         for name, key in (("each fragment merged anew", "moved_on_s"), ("all train", "healed_s"))
     ]
     left_out = "; ".join(seeds["left_out"]) or "nothing"
-    return [
-        f"## {len(episodes)} seeds, no promise broken",
-        "",
+    paragraphs = [
+        f"# {NUM_NODES} real nodes under chaos: {len(episodes)} seeds, no promise broken",
         f"Load {seeds['load_average']} on {seeds['cpus']} cores. Left out: {left_out}.",
-        "",
         table(["fault", "times"], counts),
-        "",
         "Seconds after the last fault of an episode:",
-        "",
-        table(["until", "median", "p95", "max"], times),
-        "",
+        table(["until", "median", "max"], times),
     ]
-
-
-def _report_of_recovery(recovery: JsonObject) -> list[str]:
-    rows = [
-        [Kind[name.upper()].value, *spread.values()]
-        for name, spread in recovery["to_contribution_s"].items()
-    ]
-    columns = ["n", "median", "p95", "max"]
-    return [
-        "## From a kill to the first merged contribution of that node",
-        "",
-        f"Seconds; load {recovery['load_average']} on {recovery['cpus']} cores.",
-        "",
-        table(["killed", *columns], rows),
-        "",
-        "Longest gap between two merges of the others, after the synchronizer's daemon was killed:",
-        "",
-        table(columns, [list(recovery["pause_of_the_others_s"].values())]),
-    ]
+    return "\n\n".join(paragraphs)
 
 
 def _seeds(text: str) -> list[int]:
@@ -333,24 +177,19 @@ def main() -> int:
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("--seed", type=int, metavar="N", help="one episode; keeps no result")
     what.add_argument("--seeds", type=_seeds, metavar="A-B", help="episodes A to B")
-    what.add_argument("--recovery", type=int, metavar="N", help="kills of each kind")
     parser.add_argument(
         "--settings", choices=SPECS, default="new", help="a release's keep no result"
     )
     arguments = parser.parse_args()
     spec = (SPECS | {"new": SPEC_WITH_DATA})[arguments.settings]
     try:
-        if arguments.recovery:
-            part, result = "recovery", asyncio.run(recover(arguments.recovery, spec))
-        else:
-            seeds = arguments.seeds or [arguments.seed]
-            part, result = "seeds", asyncio.run(play_all(seeds, spec))
+        result = asyncio.run(play_all(arguments.seeds or [arguments.seed], spec))
     except Broken as broken:
         print(broken, file=sys.stderr)
         return 1
     if arguments.seed is None and arguments.settings == "new":
         resolved = with_defaults(parse_spec(spec, "the chaos run"))
-        _keep(part, result, {"spec": resolved, "options": arguments})
+        write(OUTPUT, result, _report(result), {"spec": resolved, "options": arguments})
     return 0
 
 

@@ -77,10 +77,6 @@ class Watch:
         self.swarm = swarm
         self.looks: dict[str, Look] = {}
         """The newest of each node that answered."""
-        self.merges: dict[tuple[int, int, str], float] = {}
-        """(fragment, version, synchronizer) of merged rounds -> when they were first seen."""
-        self.contributed: dict[str, float] = {}
-        """Peer -> when it was last seen among the contributors of a new merge."""
         self._states: dict[tuple[int, str], str] = {}
         self._first: dict[str, Look] = {}
         self._waits: dict[str, deque[tuple[float, float]]] = {}
@@ -114,7 +110,6 @@ class Watch:
             return None
         look = Look(at, status, life, disturbances)
         await self._require(node, look)
-        self._note_merges(look)
         self.looks[node.name] = look
         return look
 
@@ -155,16 +150,6 @@ class Watch:
         waited_s = min(waited for _, waited in waits)
         most_s = WAITING_S_MAX + WAITING_SHARE_MAX * passed_s
         return promises.at_most("seconds without a step", round(waited_s, 1), round(most_s, 1))
-
-    def _note_merges(self, look: Look) -> None:
-        for told in look.status["rounds"]:
-            if told["outcome"] != "merged":
-                continue
-            at = look.at - float(told["seconds_ago"])
-            key = (told["fragment"], told["version"], told["synchronizer"])
-            self.merges[key] = min(at, self.merges.get(key, at))
-            for peer in told["contributors"]:
-                self.contributed[peer] = max(at, self.contributed.get(peer, at))
 
     def _read_log(self, node: Node) -> None:
         if not node.log.exists():
