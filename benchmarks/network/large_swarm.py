@@ -1,4 +1,4 @@
-"""Merged tokens and traffic in simulated swarms of up to 1,000 members.
+"""Merged tokens and traffic in large simulated swarms.
 
     python -m benchmarks.network.large_swarm [NODES ...]
 
@@ -71,7 +71,7 @@ def measure(swarm: Swarm) -> JsonObject:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Simulates large swarms.")
-    parser.add_argument("nodes", type=int, nargs="*", default=[100, 300, 1000])
+    parser.add_argument("nodes", type=int, nargs="*", default=[100])
     arguments = parser.parse_args()
     gc.disable()  # millions of objects live, and only a finished world is garbage
     for num in arguments.nodes:
