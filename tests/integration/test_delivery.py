@@ -35,6 +35,7 @@ def finish_without_first_peer(root: Path, port: int, stack: ExitStack) -> NodePr
     stack.callback((first := BootstrapProcess(root, port=port, spec=ENDING)).end)
     stack.callback((node := NodeProcess(root / "node", first.invite)).end)
     wait_until("merges", lambda: tokens_merged(node))
+    wait_until("its address, for the order", lambda: read_members(first.directory).member_addresses)
     node.children()
     first.leave()
     missed = read_members(first.directory).tokens_merged
