@@ -115,8 +115,8 @@ def _suffer_unequally(world: World, rng: random.Random, kind: str) -> World:
     next(iter(world.machines.values())).learner.step_s *= rng.choice((1 / 12, 1, 12))
     world.start_all(spread_s=rng.choice((0.5, 6.0)))
     suffer(world, rng)
-    longest = max(machine.learner.next_boundary for machine in world.learners)
-    world.run(until=max(world.now, longest))  # a fault may have stretched one step to minutes
+    ends = [m.learner.next_boundary for m in world.learners] + [m.disk.free_at for m in world.up]
+    world.run(until=max(world.now, *ends))  # a slowed step or queued write outlasts its fault
     if not all(machine.is_faulty for machine in world.learners):
         finish(world, ADAPTIVE_RESUME_S)
     return world
