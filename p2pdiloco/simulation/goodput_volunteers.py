@@ -45,8 +45,7 @@ LEAD_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Volunteers:
-    """The results of a run. Shares are relative to the nodes' online time after the warm-up, or 0
-    if there was none."""
+    """A run's results. Shares are of the nodes' online time after the warm-up; 0 if none."""
 
     num_volunteers: int
     hours: float

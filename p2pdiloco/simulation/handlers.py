@@ -25,8 +25,7 @@ DONORS_AT_ONCE = 4
 
 @dataclass(slots=True)
 class Transfer:
-    """A CatchUp in progress. `donors` have not failed on the current item, and `liars` have sent
-    invalid chunks of it."""
+    """A CatchUp under way. On this item, `donors` have not failed, and `liars` have lied."""
 
     catch_up: actions.CatchUp
     item: int = -1
