@@ -49,7 +49,11 @@ class Speeds:
         if not (timed := [r for r in trusted if r.invite != maker]):
             return
         self.made_at_s[base.fragment, maker] = timed[-1].made_at_ms / 1000
-        shown = {each.peer: each.invite for r in (*trusted, *lineage) for each in r.credentials}
+        self._measure(node, timed, (*trusted, *lineage))
+
+    def _measure(self, node: CoreState, timed: Sequence[Record], known: Sequence[Record]) -> None:
+        """Updates the speeds from `timed`. The `known` records show their contributors' invites."""
+        shown = {each.peer: each.invite for r in known for each in r.credentials}
         pairs = [
             (a, b)
             for a, b in pairwise(timed)
@@ -71,9 +75,11 @@ class Speeds:
         if (first.fragment, maker) in self.made_at_s:
             return self.made_at_s[first.fragment, maker]
         for register in node.registers:
-            if register.index != first.fragment and (register.index, maker) not in self.made_at_s:
-                records = register.chain.records if register.chain else []
-                last = max((n for n, record in enumerate(records) if record.witnesses), default=-1)
+            records = register.chain.records if register.chain else []
+            last = max((n for n, record in enumerate(records) if record.witnesses), default=-1)
+            if (register.index, maker) in self.made_at_s:  # Later merges still show the speeds.
+                self._measure(node, [r for r in records[: last + 1] if r.invite != maker], records)
+            elif register.index != first.fragment:
                 self.observe(node, records[: last + 1], records, maker)
         times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
         return min(times_s, default=first.made_at_ms / 1000)

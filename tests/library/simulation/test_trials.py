@@ -102,6 +102,10 @@ def test_members_agree_although_one_has_missed_the_last_witnessed_merge(seed: in
     assert run_default_trial(seed).model_checks.num_trials
 
 
+def test_lone_work_from_before_any_speed_was_known_is_taken_once_one_is() -> None:
+    assert run_default_trial(10356).model_checks.num_trials
+
+
 @pytest.mark.parametrize("seed", [2001, pytest.param(10114, marks=pytest.mark.exhaustive)])
 def test_merges_that_a_disk_has_refused_reach_the_others(seed: int) -> None:
     run_default_trial(seed)
