@@ -87,6 +87,8 @@ class ModelCheck:
         """The epoch and the witnessed tokens at the last refusal."""
         self._rise = 0.0
         self._fetched: set[int] = set()
+        self._fallback: tuple[str, ...] = ()
+        """The heads with which the trial began. They are never on trial, or it could not end."""
         self.rival: PeerId | None = None
         self._rivals_tried = Backoff(REFUSED_S, STRIKE_MAX_S)
         self._contested: list[QuorumRegister] = []
@@ -186,7 +188,9 @@ class ModelCheck:
         kept = [r for r in self._trial.unchecked.values() if r.fragment != register.index]
         kept += [r for r in held if r.digest in self._trial.unchecked]
         new = lone_work.to_try(self.node, page.records, work)
-        self._trial.unchecked = {record.digest: record for record in (*kept, *new)}
+        self._trial.unchecked = {
+            r.digest: r for r in (*kept, *new) if r.digest not in self._fallback
+        }
         return True
 
     def _joins(self, invite: PeerId) -> bool:
@@ -293,7 +297,8 @@ class ModelCheck:
         self.stage, self._makers, self._work_since = Stage.PREPARING, [], self.node.now
         self._is_kept, self._before, self._num_failures = None, None, 0
         self._score_at, self._epoch, self._fetched = self.node.now, self.node.epoch, set()
-        if self._last_score.digests == tuple(head_of(r.chain).digest for r in self.node.registers):
+        self._fallback = tuple(head_of(r.chain).digest for r in self.node.registers)
+        if self._last_score.digests == self._fallback:
             self._before, self._score_at = self._last_score, None
         self.node.do(KeepFallback())
 

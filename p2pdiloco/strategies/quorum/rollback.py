@@ -38,11 +38,10 @@ class Rollbacks:
         self._unreviewed = dict(enumerate(self.node.registers))
 
     def resume(self) -> None:
-        """Takes up a rollback that a restart has interrupted."""
-        for record in self.node.proofs.values():
-            chain = self.node.registers[record.fragment].chain
-            if chain and record in chain.records[-ROLLBACK_MAX:]:
-                self.review_all()
+        """Takes up a rollback that a restart has interrupted. Its proof may be a record that
+        was refused, and so is in no lineage."""
+        if self.node.proofs:
+            self.review_all()
 
     def poll(self, beats: bool) -> None:
         node = self.node
