@@ -71,6 +71,7 @@ RENAMED = {
     "optim.mixing:PAIRWISE": "strategies.gossip.factors:PAIRWISE",
     "pacing.calibration:Answer": "LatencySample",
     "protocol.backoff:Pauses": "Backoff",
+    "protocol.membership:VOICES_MAX": "SAMPLE_MAX",
     "protocol.register:Pursuit": "PendingCatchUp",
     "protocol.register:Register": "FragmentProgress",
     "protocol.state:AT_ONCE_MAX": "strategies.quorum.state:AT_ONCE_MAX",
