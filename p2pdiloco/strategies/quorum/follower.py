@@ -25,7 +25,7 @@ from p2pdiloco.protocol.lineage import (
 from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor, lone_work
+from p2pdiloco.strategies.quorum import contributor, election, lone_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
@@ -324,6 +324,8 @@ class Follower(StateFetcher):
             self._diverged(register, register.pursuit)
         elif register.pursuit and register.pursuit.is_news and not register.failures:
             self.auditor.audit(register.pursuit.catch_up.records[0])  # it may be invalid
+        if register.fence[0] > election.term_of(register.version + 1, self.node.config.term_merges):
+            register.fence = (0, 0)  # It has loaded an earlier snapshot, and got no further.
         super().catch_up_failed(event)
 
     def _distrust(self, register: QuorumRegister) -> None:

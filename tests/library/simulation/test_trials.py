@@ -110,6 +110,10 @@ def test_a_rollback_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(20395).learners)
 
 
+def test_a_lone_node_goes_on_from_an_earlier_state_if_it_cannot_restore_its_own() -> None:
+    run_default_trial(206)
+
+
 @pytest.mark.parametrize("seed", [2001, pytest.param(10114, marks=pytest.mark.exhaustive)])
 def test_merges_that_a_disk_has_refused_reach_the_others(seed: int) -> None:
     run_default_trial(seed)
