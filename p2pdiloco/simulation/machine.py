@@ -324,6 +324,12 @@ class Machine:
         orders = self.node.state.orders if self.node and other is not self else None
         return orders is None or orders.revocation_of(other.name, other.invite) is None
 
+    @property
+    def has_unheard_death(self) -> bool:
+        """Whether the learner died during a stall, and that event is still in the backlog."""
+        believes_alive = self.node is not None and self.node.state.learner_alive
+        return believes_alive and bool(self.backlog) and not self.learner.alive
+
     def offered(self, fragment: int) -> tuple[SnapshotInfo, ...]:
         """Returns the snapshots on disk, and the current state if the log does not lead to it."""
         log, held = self.disk.fragments[fragment], self.replica[fragment]

@@ -300,6 +300,8 @@ class World(DataPlane):
                 handlers.fetch_records(machine, action)
             case actions.CatchUp():
                 handlers.catch_up(machine, action)
+            case actions.InstallFragment() if machine.has_unheard_death:
+                pass  # as in the daemon, since a new learner asks for all fragments
             case actions.InstallFragment(fragment, version, keep):
                 self.checkers.installing(machine, fragment, version, machine.replica[fragment])
                 self.training.install(machine, fragment, version, keep)
