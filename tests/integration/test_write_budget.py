@@ -38,7 +38,9 @@ def test_what_was_put_off_reaches_an_export_and_the_disk(tmp_path: Path) -> None
         held = node.versions()
         command = cli_command("export", str(tmp_path / "model"), "--from", str(node.directory))
         export = subprocess.run(command, capture_output=True, text=True, check=True)
-        assert "asking the running node" in export.stderr and "warning" not in export.stderr
+        assert "asking the running node" in export.stderr
+        [warning] = [line for line in export.stderr.splitlines() if "warning" in line]
+        assert "this is not the final model" in warning
         assert all_reached(on_disk(), held)
 
         held = node.versions()
