@@ -57,5 +57,6 @@ def test_the_codecs_still_behave_as_a_dict() -> None:
 
 @pytest.mark.exhaustive
 def test_a_new_interpreter_imports_each_module_from_its_package() -> None:
-    lines = ["from {} import {}".format(*names[0].rsplit(".", 1)) for names in RELEASED]
+    paths = (names[0].rpartition(".") for names in RELEASED)
+    lines = [f"from {of} import {name}" if of else f"import {name}" for of, _, name in paths]
     subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True)
