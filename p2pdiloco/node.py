@@ -337,7 +337,8 @@ class Node:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
-        """Says that we leave: to all, or in a large swarm to who awaits us and a few more."""
+        """Announces that we leave. A large swarm is not told as a whole: only the members that wait
+        for us are, and a few more."""
         state, waiting = self.state, self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:

@@ -79,7 +79,8 @@ class MixSizes:
         return self.difference_bytes is None and self.sends_differences(num_members)
 
     def mix1_bytes(self, num_members: int, density: float) -> float:
-        """Returns the bytes sent in a round. A sparse value takes two bits and its position."""
+        """Returns the bytes sent to all partners of a round. A sparse value takes two bits, and
+        those of its position."""
         each: float = self.whole_bytes
         if self.sends_differences(num_members):
             position_bits = -density * math.log2(density) - (1 - density) * math.log2(1 - density)
@@ -89,7 +90,8 @@ class MixSizes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MixPlan(RoundPlan):
-    """Plans gossip. `density` and `sync_s` are Mix1's, `dense_s` one last-mix vector's."""
+    """The plan of gossip rounds. `density` and `sync_s` are those of Mix1, and `dense_s` is for one
+    vector of the last mix."""
 
     mix2_s: float
     """The time that a learner is expected to wait in the Mix2 of a round."""

@@ -165,7 +165,8 @@ class DealBlocks:
 
 @dataclass(frozen=True, slots=True)
 class MergeGroup:
-    """Merge what was pulled, for the synchronizer. Answer: GroupMerged or MergeFailed."""
+    """Merge what was pulled and encode it, for the synchronizer to pull. Answer: GroupMerged or
+    MergeFailed."""
 
     round: RoundId
     parts: tuple[Contributor, ...]
@@ -228,7 +229,8 @@ class InstallFragment:
 
 @dataclass(frozen=True, slots=True)
 class OpenMix:
-    """Serve this round's first parameters to these partners only, and drop earlier ones."""
+    """Serve our parameters at the start of this round to these partners only, and drop those of
+    earlier rounds."""
 
     mix: MixId
     partners: tuple[PeerId, ...]

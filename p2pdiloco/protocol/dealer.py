@@ -37,7 +37,8 @@ GONE_S = 30.0
 NEWS_BEATS = STRETCH_MAX + 1
 """Blocks that were read are news for this many heartbeats, since a slow link skips some."""
 SPANS_MAX = 512
-"""The most spans of read blocks, about one a reader. Beyond it, small gaps count as read."""
+"""The most spans in the set of read blocks. Each reader adds about one. Beyond this, the smallest
+gaps count as read."""
 OWN_SPANS_MAX = 32
 """The most spans of a claim, of the unmerged blocks, and of those that are taken over."""
 

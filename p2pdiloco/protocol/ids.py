@@ -41,7 +41,8 @@ class RoundId:
 
 
 MixPart = Literal["start", "outer", "local"]
-"""What partners swap: a round's first parameters, its outer gradient, or the learner's values."""
+"""What partners swap: the parameters at a round's start, the outer gradient at its end, or the
+learner's values."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

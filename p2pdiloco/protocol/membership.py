@@ -82,7 +82,8 @@ class Member:
         return now <= self.alive_until and not self.left
 
     def news(self, news: Heartbeat | Sighting, known: int, now: float, slowness: float) -> None:
-        """Records news. `known` is the last incarnation; one that left may have restarted."""
+        """Records news of the member. `known` is the incarnation seen so far; one that left may
+        have restarted since."""
         if self.last_news > float("-inf") and news.incarnation == self.incarnation:
             # where a new life begins, the gap says how long it was away, not how often it speaks
             gap = min(now - self.last_news, SUSPECT_MAX_S * slowness)

@@ -36,7 +36,8 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Drops revoked keys from the view. A revoked invite's time out, as the shell refuses them."""
+    """Drops revoked keys from the view. The keys of a revoked invite are left to time out, since
+    the shell refuses them."""
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 

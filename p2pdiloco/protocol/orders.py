@@ -87,7 +87,8 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Takes every fragment back to its target. Its number is the *epoch* of later merges."""
+    """Takes every fragment back to its target. The order's number is the *epoch* of all merges
+    that follow from there."""
 
     targets: Annotated[tuple[Target, ...], Field(min_length=1, max_length=TARGETS_MAX)]
     kind: Literal["rollback"] = "rollback"

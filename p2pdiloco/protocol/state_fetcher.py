@@ -96,7 +96,8 @@ class StateFetcher:
         self.ask(register, node.me)
 
     def _distrust(self, register: FragmentProgress) -> None:
-        """Marks the state as diverged, and the learner's copy as due to be replaced."""
+        """Marks the state as diverged. The learner may hold the same corrupt values, so it will be
+        installed again."""
         register.distrusted, register.handed = True, None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:

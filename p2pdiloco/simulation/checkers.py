@@ -426,7 +426,8 @@ class Checkers:
         return chain
 
     def ledgers_meet_lineages(self) -> None:
-        """Checks that the nodes' merged tokens and `tokens_total` match the records."""
+        """Checks that each running node's merged tokens match the records, which add up to
+        `tokens_total`."""
         merged: Counter[PeerId] = Counter()
         for p in range(self.world.swarm.num_fragments):
             heads = [m.node.state.registers[p].chain for m in self.world.up if m.node]

@@ -45,7 +45,8 @@ LEAD_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Volunteers:
-    """A run's results. Shares are of the nodes' online time after the warm-up; 0 if none."""
+    """The results of a run. Shares are relative to the nodes' online time after the warm-up, or 0
+    if there was none."""
 
     num_volunteers: int
     hours: float

@@ -25,7 +25,8 @@ DONORS_AT_ONCE = 4
 
 @dataclass(slots=True)
 class Transfer:
-    """A CatchUp under way. On this item, `donors` have not failed, and `liars` have lied."""
+    """A CatchUp in progress. `donors` have not failed on the current item, and `liars` have sent
+    invalid chunks of it."""
 
     catch_up: actions.CatchUp
     item: int = -1

@@ -197,7 +197,8 @@ class GossipStrategy(Strategy):
         self.gossiper.mixing(sender, Mixing(tuple(links)))
 
     def _poll_last_mix(self, is_over: bool, beats: bool) -> bool:
-        """Advances the last mix once our last round `is_over`; returns whether it goes on."""
+        """Advances the last mix, and returns whether it is under way. It begins once our last round
+        `is_over`."""
         if not (last := self.last_mix):
             return False
         if not self.state.is_ending:

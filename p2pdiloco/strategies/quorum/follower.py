@@ -350,7 +350,8 @@ class Follower(StateFetcher):
 
 
 def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
-    """Returns the first version of `chain` that `lineage` is seen to replace."""
+    """Returns the first version of `chain` that `lineage` replaces, as far back as its records
+    show."""
     common = chain.common_version(lineage)
     return max(chain.base + 1, lineage[0].version if common is None else common + 1)
 

@@ -39,7 +39,8 @@ SYNCS_KEPT = 9
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
 SLOW_PERIODS_KEPT = 4
-"""A slow learner misses most rounds of a scaled run, and keeps up to so many times H steps."""
+"""In a scaled run a slow learner keeps up to this many times H steps. Rounds follow so closely that
+it misses most of them."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
 TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, {"0.3": 2.0, "0.4": 0.25}
