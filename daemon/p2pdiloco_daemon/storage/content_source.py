@@ -40,12 +40,8 @@ class NodeContent:
         return await self._storage.state_body(fragment, version, digest) if known else None
 
     async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None:
-        """Serves a payload that a merge record names: a contribution, or the merge itself."""
-        storage = self._storage
-        if not (self._knows(fragment) and storage.replica.is_robust):
-            return None
-        kept = await storage.disk.run(storage.audit_files.find, digest)
-        return kept or await storage.read_merge(fragment, version, digest)
+        is_kept = self._knows(fragment) and self._storage.replica.is_robust
+        return await self._storage.read_audit_input(fragment, version, digest) if is_kept else None
 
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int

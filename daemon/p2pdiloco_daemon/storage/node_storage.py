@@ -123,6 +123,9 @@ class NodeStorage:
         self._errors = [ErrorBuffer() for _ in range(num)]
         self._rounds: dict[RoundId, OpenRound] = {}
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
+        self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
+        """Our newest contributions. Nobody else has to serve those of our own merges, and a
+        synchronizer that does not is named, even if only its disk is to blame."""
         self._read_at: list[dict[int, float]] = [{} for _ in range(num)]
         """Version -> when a reader that is behind last asked for it."""
         self._newest_write: Future[None] | None = None
@@ -267,7 +270,19 @@ class NodeStorage:
         """In a robust run, serves a contribution of ours to auditors and returns its digest."""
         if digest := await self._digest(own.payload):
             self._keep_for_audits(own.round, {digest: own.payload})
+            published = self._published[own.round.fragment]
+            published.append(Payload(own.round.version, digest, own.payload))
+            if self._relies_on_disk(own.round.fragment):
+                published.clear()
         return digest
+
+    async def read_audit_input(self, fragment: int, version: int, digest: str) -> Body | None:
+        """Returns a payload that a merge record names: a contribution, or the merge itself."""
+        for held in (*self._published[fragment], *self._payloads[fragment]):
+            if held.digest == digest:
+                return held.data
+        kept = await self.disk.run(self.audit_files.find, digest)
+        return kept or await self.read_merge(fragment, version, digest)
 
     async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
         """Returns the cosine between a valid merge and our contribution, if it lists one."""
@@ -344,11 +359,15 @@ class NodeStorage:
         return snapshot_period(self.replica.state_bytes(record.fragment), record.payload_bytes)
 
     def _keep_payload(self, record: Record, payload: Buffer) -> None:
-        if not (self.disk.error or self.replica.is_sparse) and self._is_large(record.fragment):
+        if self._relies_on_disk(record.fragment):
             for p in filter(self._is_large, range(len(self._payloads))):
                 self._payloads[p].clear()
         kept = Payload(record.version, record.payload_digest, payload)
         self._payloads[record.fragment].append(kept)
+
+    def _relies_on_disk(self, fragment: int) -> bool:
+        """Whether the fragment's payloads are too large to stay in memory while the disk works."""
+        return not (self.disk.error or self.replica.is_sparse) and self._is_large(fragment)
 
     def _is_large(self, fragment: int) -> bool:
         return is_large(self.replica.state_bytes(fragment))

@@ -15,6 +15,7 @@ from benchmarks.harness.drifting_trainer import (
 )
 from benchmarks.harness.faulty_member import FAULTS, Fault
 from benchmarks.harness.virtual_swarm import VirtualSwarm
+from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.orders import Amendment
@@ -22,6 +23,7 @@ from p2pdiloco.protocol.suspicion import DESCRIPTIONS
 from p2pdiloco.spec import DataSpec, LimitsSpec, OuterSpec, SecuritySpec
 from p2pdiloco.strategies.quorum import auditor
 from p2pdiloco_daemon.export.checkpoint import newest_states
+from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 
 HONEST = ("anna", "bert", "cleo")
 SHORT_TERMS = {**NEW_RUN, "term_merges": 1}
@@ -117,6 +119,30 @@ def test_honest_members_of_unlike_speed_pass_every_audit(tmp_path: Path, run: st
         assert bool(nodes[0].registers[0].chain.head.groups) == (run == "two stages")
         assert distance(swarm, "anna") < 0.95
         assert_identical(swarm)
+
+    swarm.play(scenario)
+
+
+@pytest.mark.usefixtures("audits_of_all")
+@pytest.mark.parametrize("disk", ["full", "overloaded"])
+def test_an_honest_member_whose_disk_fails_passes_every_audit(tmp_path: Path, disk: str) -> None:
+    swarm = drifting_swarm(tmp_path, SHORT_TERMS)
+
+    def refuse(*_: object) -> None:
+        raise StoreError("No space left on device")
+
+    async def scenario() -> None:
+        start(swarm, None)
+        await swarm.train(3)
+        storage = swarm.nodes["dora"].storage
+        if disk == "full":
+            storage.audit_files.keep = refuse
+        else:
+            storage.disk._num_waiting += WRITES_WAITING_MAX // 2
+        await swarm.train(40)
+        assert swarm.peer("dora") in makers(swarm, "anna")
+        assert not any(map(swarm.named_by, HONEST))
+        assert not any(swarm.nodes[name].node.state.audits["failed"] for name in HONEST)
 
     swarm.play(scenario)
 
