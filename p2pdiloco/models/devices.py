@@ -31,6 +31,8 @@ class DeviceTraits:
     pins_memory: bool = False
     """Whether it copies faster to and from page-locked memory."""
     shares_host_memory: bool = False
+    heap_waste: float = 0.0
+    """The holes that its allocator leaves between the layers' activations, as a share of those."""
     compiles: bool = False
     """Whether `torch.compile` can make kernels for training on it."""
     caches_shapes: bool = False
@@ -49,9 +51,11 @@ CPU = DeviceTraits(
     fuses_attention=_ALL,
     fuses_grouped_attention=_ALL,
     shares_host_memory=True,
+    heap_waste=0.8,
     compiles=True,
 )
-"""Whether bf16 is faster on a CPU depends on more than its flags, so a learner measures that."""
+"""Whether bf16 is faster on a CPU depends on more than its flags, so a learner measures that. The
+waste is that of glibc 2.36, as `doctor --device cpu` shows it."""
 
 _CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True)
 

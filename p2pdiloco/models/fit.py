@@ -161,7 +161,7 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
     layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
     head = _head_bytes(spec, num_tokens)
-    passes = layers + head
+    passes = layers + int(traits.heap_waste * layers) + head
     if fit.gradient_checkpointing:
         inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
         passes = max(layers, inputs + head)  # the logits are gone when a layer is repeated

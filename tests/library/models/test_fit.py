@@ -16,7 +16,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.mixed_precision import FIRST_LOSS_SCALE, GROWTH_STEPS, MixedPrecision
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.devices import AMPERE, MPS, RDNA3, VOLTA, DeviceTraits
+from p2pdiloco.models.devices import AMPERE, CPU, MPS, RDNA3, VOLTA, DeviceTraits
 from p2pdiloco.models.fit import (
     LOGIT_CHUNK_VALUES,
     Device,
@@ -42,6 +42,7 @@ from p2pdiloco.spec import (
 )
 
 GB = 10**9
+NO_WASTE = replace(CPU, heap_waste=0.0)
 FOOTPRINT = Footprint(
     num_frozen_parameters=GB,
     num_quantizable_parameters=GB,
@@ -76,7 +77,11 @@ EXAMPLES = [
     ],
 )
 def test_the_fastest_way_that_fits_is_chosen(free_gb: float, expected: Fit) -> None:
-    assert plan_fit(RUN, Device(int(free_gb * GB)), Preferences()) == expected
+    assert plan_fit(RUN, Device(int(free_gb * GB), traits=NO_WASTE), Preferences()) == expected
+
+
+def test_a_cpu_leaves_room_for_the_holes_in_its_heap() -> None:
+    assert plan_fit(RUN, Device(10 * GB), Preferences()) == Fit("float32", 2)
 
 
 def test_what_the_machine_s_owner_has_fixed_is_kept() -> None:
@@ -85,7 +90,8 @@ def test_what_the_machine_s_owner_has_fixed_is_kept() -> None:
 
 
 def test_each_learner_that_was_killed_makes_the_next_one_smaller() -> None:
-    fits = [plan_fit(RUN, Device(10 * GB), Preferences(), kills) for kills in (1, 3, 4, 5, 9)]
+    device = Device(10 * GB, traits=NO_WASTE)
+    fits = [plan_fit(RUN, device, Preferences(), kills) for kills in (1, 3, 4, 5, 9)]
     smallest = [Fit(precision, 1, True) for precision in ("float32", "bf16", "4bit", "4bit")]
     assert fits == [Fit("float32", 2), *smallest]
 
@@ -234,13 +240,14 @@ def test_grouped_heads_count_their_weights_where_attention_is_unfused(
 ) -> None:
     """SmolLM2-135M keeps 1.2 GB more for 1,024 tokens."""
     run = with_config(num_hidden_layers=30, num_attention_heads=9, num_key_value_heads=3)
-    more = learner_bytes(run, Fit(precision, 1), traits) - learner_bytes(RUN, Fit(precision, 1))
+    fit = Fit(precision, 1)
+    more = learner_bytes(run, fit, traits) - learner_bytes(RUN, fit, NO_WASTE)
     assert more < 0.1 * GB if is_fused else 1.1 * GB < more < 1.3 * GB
 
 
 def test_the_logits_of_a_signed_footprint_count_for_one_chunk_only() -> None:
     run, fit = with_config(vocab_size=50_000), Fit("float32", 4)
-    spared = learner_bytes(RUN, fit) - learner_bytes(run, fit)
+    spared = learner_bytes(RUN, fit, NO_WASTE) - learner_bytes(run, fit, NO_WASTE)
     assert spared == 12 * (4000 * 50_000 - LOGIT_CHUNK_VALUES)
 
 
