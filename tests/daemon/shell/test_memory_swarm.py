@@ -147,12 +147,12 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
         monkeypatch.setattr(download, "CHUNK_BYTES", max(packed) // 9)
         num_chunks = sum(-(-size // download.CHUNK_BYTES) for size in packed)
         before = swarm.versions()
-        swarm.network.state_chunk_s[swarm.peer(C)] = 70.0
+        swarm.network.state_chunk_s[swarm.peer(C)] = 40.0
         swarm.start(C, has_genesis=False)
         while min(swarm.nodes[C].versions if C in swarm.nodes else [-1]) < 0:
             await swarm.train(1)
         passed = [a - b for a, b in zip(swarm.versions(), before, strict=True)]
-        assert max(passed) > 50
+        assert 50 < max(passed) < LEASE_MERGES_MAX
         await swarm.train(10)
         behind = [a - c for a, c in zip(swarm.versions(), swarm.nodes[C].versions, strict=True)]
         assert max(behind) <= 1
@@ -167,6 +167,27 @@ def test_a_joiner_whose_link_takes_fifty_merges_for_a_fragment_arrives(
         assert_one_lineage(swarm)
 
     play_swarm(tmp_path, scenario, draft)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.exhaustive
+def test_a_joiner_whose_download_outlasts_the_lease_arrives_by_a_later_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(MINUTE / 3)
+        largest = max(len(pack_state(state)) for state in swarm.nodes[A].states)
+        monkeypatch.setattr(download, "CHUNK_BYTES", largest // 9)
+        swarm.network.state_chunk_s[swarm.peer(C)] = 70.0
+        swarm.start(C, has_genesis=False)
+        await swarm.train(7.5 * MINUTE)
+        assert swarm.versions()[0] - swarm.nodes[C].versions[0] > LEASE_MERGES_MAX
+        await swarm.train(5 * MINUTE)
+        await swarm.settle()
+        assert_one_lineage(swarm)
+
+    play_swarm(tmp_path, scenario)
 
 
 def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
