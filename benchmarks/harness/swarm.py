@@ -1,5 +1,6 @@
 """A swarm of real daemons, for tests and benchmarks alike."""
 
+import re
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -139,6 +140,10 @@ def settle_on_one_lineage(nodes: Sequence[NodeProcess]) -> None:
         return one and all(digest for _version, digest in heads[0])
 
     wait_until("one lineage", agreed)
+
+
+def has_two_relays(status: JsonObject) -> bool:
+    return bool(re.search(r"through \w+ and \w+", status["network"]["reach"]))
 
 
 def merged(num_merges: int) -> Callable[[JsonObject], bool]:

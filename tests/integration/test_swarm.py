@@ -264,6 +264,8 @@ def _versions_on_disk(directory: Path) -> list[int]:
 
 def agree_and_leave(swarm: Swarm) -> None:
     nodes = swarm.living()
+    for node in nodes:  # one that has just come back may have been in no merge yet
+        node.until("merged tokens", lambda s: s["tokens"]["merged"])
     settle_on_one_lineage(nodes)
     for node in nodes:
         status = node.get()

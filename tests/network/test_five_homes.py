@@ -8,7 +8,7 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import BootstrapProcess, RelayProcess, wait_until
-from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
+from benchmarks.harness.swarm import Swarm, has_two_relays, settle_on_one_lineage
 from benchmarks.network.homes_swarm import PACED, PORT, SPEC, Homes, Layout, running_homes
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.status.view import JsonObject
@@ -70,7 +70,7 @@ def test_a_first_peer_warns_of_its_dependents_until_a_relay_joins(tmp_path: Path
             relay = RelayProcess(tmp_path / "relay", rented, swarm.start_first().invite)
             try:
                 for node in homes.nodes:
-                    node.until("both relays", lambda status: " and " in status["network"]["reach"])
+                    node.until("both relays", has_two_relays)
                 swarm.first.kill()
                 homes.wait_for_merges_of_all()
                 settle_on_one_lineage(homes.nodes)

@@ -11,7 +11,7 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import NodeProcess, wait_until
-from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
+from benchmarks.harness.swarm import Swarm, has_two_relays, settle_on_one_lineage
 from benchmarks.lab import Host, Lab, Rate
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -213,7 +213,7 @@ def test_nodes_whose_addresses_change_are_found_again(swarm: LabSwarm) -> None:
     swarm.start_first()
     relay = peer_of(swarm.nodes["town"])[-8:]
     for name in ("home-a", "home-b"):
-        wait_for_page(swarm.nodes[name], "two relays", lambda status: " and " in reach(status))
+        wait_for_page(swarm.nodes[name], "two relays", has_two_relays)
     swarm.lab.move(swarm.host("town"))
     swarm.lab.move(swarm.host("home-b"))
     wait_for_merge_of(*swarm.nodes.values())
