@@ -44,7 +44,7 @@ def plan_catch_up(
         vouched = [s for s in held if _vouched(s, records, genesis_digest)] or vouched
     if not vouched:
         raise PeerError(
-            f"fragment {fragment}: the donor offers no snapshot that its {len(records)} records "
+            f"the donor offers no snapshot of fragment {fragment} that its {len(records)} records "
             f"or the run spec vouch for"
         )
     chosen = max(vouched, key=lambda s: (s == begun, s.version))
