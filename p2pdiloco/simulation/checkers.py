@@ -407,10 +407,11 @@ class Checkers:
         self.hold("swarm", f"{unsettled} do not settle" if unsettled else None)
 
     def kept_pace(self, before: Sequence[Sight]) -> None:
-        """Checks that no learner has waited for anything since `before`."""
+        """Checks that no learner has waited for anything since `before`. A faulty one may rest:
+        nobody merges its tokens, so it uses up its allowance."""
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
-            if machine.is_observer:
+            if machine.is_observer or (machine.is_faulty and machine.learner.rests):
                 continue
             step_s = machine.learner.step_s * machine.learner.slowdown
             due = PACE * (self.world.now - earlier.at) / step_s - machine.learner.update_steps

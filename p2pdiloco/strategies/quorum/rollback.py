@@ -112,7 +112,9 @@ def sound_part(
     """Cuts a donor's records before the first that is discredited; None if they are of no use.
 
     A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
-    merge of the same member would keep everybody from undoing the one that is proven false.
+    merge of the same member would keep everybody from undoing the one that is proven false. It
+    also stays once our own lineage has left it out of the window: the donor's may never grow, as a
+    first peer's does not.
     """
     chain, revert = register.chain, register.revert
     if (records := ordered_part(node, register.index, page.records)) is None:
@@ -131,6 +133,7 @@ def sound_part(
         judged = [r for r in records if r.version >= revert.version]
     else:
         judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
+        oldest = max(oldest, chain.version - ROLLBACK_MAX)
     for record in _since_order(node, judged):
         proof = node.proof_against(record.synchronizer)
         if proof and (record.version > oldest or record == proof):

@@ -110,6 +110,10 @@ def test_a_rollback_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(20395).learners)
 
 
+def test_the_last_honest_member_rejoins_a_first_peer_that_has_kept_a_suspect_merge() -> None:
+    assert any(machine.is_faulty for machine in run_default_trial(30153).learners)
+
+
 def test_a_lone_node_goes_on_from_an_earlier_state_if_it_cannot_restore_its_own() -> None:
     run_default_trial(206)
 
