@@ -132,7 +132,7 @@ class Checkers:
                 raise self.broken(
                     machine.name, f"two catch-ups of fragment {action.fragment} at once"
                 )
-            elif isinstance(action, actions.CatchUp) and action.rolls_back:  # as in a restart
+            elif isinstance(action, actions.CatchUp) and action.snapshot:  # as in a restart
                 self._fences.pop((machine.name, action.fragment), None)
 
     def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
