@@ -13,6 +13,7 @@ from p2pdiloco.protocol import events, verdicts
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learner import hand_over
+from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.lineage import (
     RECORDS_KEPT,
     Chain,
@@ -326,6 +327,8 @@ class Follower(StateFetcher):
             self.auditor.audit(register.pursuit.catch_up.records[0])  # it may be invalid
         if register.fence[0] > election.term_of(register.version + 1, self.node.config.term_merges):
             register.fence = (0, 0)  # It has loaded an earlier snapshot, and got no further.
+        if register.chain and register.pursuit and register.pursuit.catch_up.snapshot:
+            self.node.ledger.lose_after(register.index, register.version, BRANCH)  # until replayed
         super().catch_up_failed(event)
 
     def _distrust(self, register: QuorumRegister) -> None:

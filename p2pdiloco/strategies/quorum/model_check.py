@@ -111,6 +111,8 @@ class ModelCheck:
             return (), reason
         if not node.config.by_invite or page.peer in (node.me, node.end.sealed_by):
             return records, ""
+        if node.proof_against(node.me):  # it will never witness what it follows
+            return records, ""
         if register.chain is None or register.index in node.going_back:
             reason = "its lone work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason

@@ -1,8 +1,9 @@
 """Decides when a lineage must give way to a lighter one.
 
 That is so if a member that is proven faulty made one of its newest merges, if a member that counts
-as faulty made most of it alone, or if the first peer has sealed another. The fragment is then
-*reverted*: it takes no part in rounds, and loads the first sound lineage from its disk or a peer.
+as faulty made most of it alone, if the first peer has sealed another, or if this node is convicted
+and alone on it. The fragment is then *reverted*: it takes no part in rounds, and loads the first
+sound lineage from its disk or a peer.
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
 that window, the heavier lineage wins again, and the swarm does not stay split. What the
@@ -22,6 +23,7 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 REVERT_S = 20.0
 """How long a rollback waits for a sound lineage, before the fragment goes on as it is."""
 USURPED_WINDOW = 64
+ABANDONED = "the others have left this lineage"
 
 
 class Rollbacks:
@@ -54,6 +56,7 @@ class Rollbacks:
             if register.chain and not register.pursuit:
                 self._check_timeout(register)
                 self._check_usurped(register, register.chain)
+                self._check_abandoned(register, register.chain)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Reverts our lineages where they outweigh the model that the first peer has sealed."""
@@ -89,6 +92,18 @@ class Rollbacks:
             self._usurped.add(register.index)
             self.begin(register, chain.version + 1, "faulty members made most of it alone")
 
+    def _check_abandoned(self, register: QuorumRegister, chain: Chain) -> None:
+        """Reverts a convicted node's lineage if all others are on lighter forks. They never follow
+        that node, and one honest member alone never outweighs a witnessed merge."""
+        node = self.node
+        if register.revert or node.end.sealed_by or not node.proof_against(node.me):
+            return
+        heard = node.membership.recent_heartbeats(node.now)
+        heads = [h.heads[register.index] for member, h in heard if member.peer not in node.faulty]
+        forks = [h for h in heads if h.version > 0 and chain.digest_at(h.version) != h.digest]
+        if heads and forks == heads and max(head.weight for head in heads) < chain.weight:
+            self.begin(register, chain.version, ABANDONED)
+
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
     """Returns the first of the newest versions that a convicted member made. One false merge
@@ -121,7 +136,8 @@ def sound_part(
         return None
     if node.end.sealed_by:
         return records if page.peer == node.end.sealed_by else None
-    if page.peer != node.me and page.peer in node.faulty:
+    is_abandoned = revert is not None and revert.reason == ABANDONED
+    if page.peer in node.faulty and (page.peer != node.me or is_abandoned):
         return None
     if not node.faulty or chain is None:
         return records
