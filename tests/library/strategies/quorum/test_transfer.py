@@ -106,7 +106,7 @@ def test_a_fork_is_left_by_an_own_snapshot_from_before_it() -> None:
     ids=str,
 )
 def test_a_snapshot_that_nothing_vouches_for_is_refused(claimed: SnapshotInfo) -> None:
-    with pytest.raises(PeerError, match="no snapshot that its 6 records"):
+    with pytest.raises(PeerError, match="no snapshot of fragment 0 that its 6 records"):
         plan(None, RECORDS, claimed)
 
 
