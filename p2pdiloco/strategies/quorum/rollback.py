@@ -141,6 +141,8 @@ def sound_part(
         return None
     if not node.faulty or chain is None:
         return records
+    if node.proof_against(node.me) and (is_abandoned or not revert):
+        return records  # a convicted node follows the others
     seeks_another = revert and revert.version > chain.version  # else it undoes what it can
     if is_usurped(node, records) and (seeks_another or not is_usurped(node, chain.records)):
         return None

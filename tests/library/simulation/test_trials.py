@@ -114,7 +114,7 @@ def test_the_last_honest_member_rejoins_a_first_peer_that_has_kept_a_suspect_mer
     assert any(machine.is_faulty for machine in run_default_trial(30153).learners)
 
 
-@pytest.mark.parametrize("seed", [20370, 40376])
+@pytest.mark.parametrize("seed", [20370, 40376, 50217])
 def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed: int) -> None:
     assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
 
