@@ -123,9 +123,9 @@ class World(DataPlane):
         """Sends SIGCONT, unless the machine has restarted since it was stalled."""
         if machine.life != life:
             return
-        machine.stalled -= 1
         machine.learner.stalled -= with_learner
-        self.training.go_on(machine)
+        self.training.go_on(machine)  # what it reports queues behind what it reported before
+        machine.stalled -= 1
         while machine.backlog and machine.answers:
             machine.backlog.popleft()()
         machine.messages_waiting = 0

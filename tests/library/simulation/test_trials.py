@@ -119,6 +119,10 @@ def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed:
     assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
 
 
+def test_a_learner_s_reports_keep_their_order_through_overlapping_stalls() -> None:
+    assert run_default_trial(60363).num_events
+
+
 def test_a_lone_node_goes_on_from_an_earlier_state_if_it_cannot_restore_its_own() -> None:
     run_default_trial(206)
 
