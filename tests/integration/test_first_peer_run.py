@@ -207,10 +207,11 @@ def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down
         wait_until("more merges", lambda: tokens_merged(nodes[0]) > enough)
         average = exported(first.directory, tmp_path / "average")
         assert "it is the average of recent" in capsys.readouterr().out
-        assert main(["finish", "--cool-down", "100%", "--dir", str(first.directory)]) == 0
+        # The first peer's count is seconds old, so a share of this short run may be over already.
+        assert main(["finish", "--cool-down", "50k", "--dir", str(first.directory)]) == 0
         assert "at the members' present speed" in capsys.readouterr().out
         final = [exported(finished(node), node.directory.with_suffix(".model")) for node in nodes]
-        assert final[0] == final[1] != average
+        assert len({*final}) == 1 and average not in final
         assert "it is the newest merged model" in capsys.readouterr().out
     for node in nodes:
         read = json.loads((node.directory / "node.json").read_text())["core"]["read"]
