@@ -26,7 +26,7 @@ LOOK_S = 1.0
 DUTY_CYCLE = 0.02
 """The share of the time that samples may take, so a large model is sampled less often."""
 DECAY_MIN = GROWTH**4
-"""The least ratio of the run's end to the last sample that leaves time for a decay."""
+"""The least ratio of the run's end to its tokens until then that leaves time for a decay."""
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +38,8 @@ class RunningAverage:
         self._node, self._storage = node, storage
         self._files = AverageFiles(storage.store.directory, storage.store.scratch)
         self._labels: dict[int, Label] = {}
+        self._tokens_before_end = 0
+        """The merged tokens when the run was last seen without an end."""
         self._unwritten: dict[int, Averaged] = {}
         """Used in the disk thread."""
 
@@ -47,10 +49,16 @@ class RunningAverage:
             if label := await self._storage.disk.run(self._files.label, p):
                 self._labels[p] = label
         while True:
-            await asyncio.sleep(LOOK_S)
+            await self._pause(LOOK_S)
             for p in fragments:
-                self._drop_if_decaying()
-                await asyncio.sleep(await self._sample_if_due(p) / DUTY_CYCLE)
+                await self._pause(await self._sample_if_due(p) / DUTY_CYCLE)
+
+    async def _pause(self, seconds: float) -> None:
+        """Waits, and looks for an end meanwhile: a cool-down may be over before the pause is."""
+        while seconds > 0:
+            await asyncio.sleep(min(seconds, LOOK_S))
+            seconds -= LOOK_S
+            self._drop_if_decaying()
 
     def can_add(self, states: Sequence[FragmentState]) -> bool:
         """Returns whether the core has learnt of all these states yet."""
@@ -66,7 +74,11 @@ class RunningAverage:
 
     def _drop_if_decaying(self) -> None:
         end, labels = self._node.state.end_tokens, self._labels
-        if end and labels and end > DECAY_MIN * max(label.tokens for label in labels.values()):
+        if not end:
+            self._tokens_before_end = self._node.strategy.tokens_merged
+            return
+        before = max([self._tokens_before_end, *(label.tokens for label in labels.values())])
+        if labels and end > DECAY_MIN * before:
             logger.info("the run has an end now, so the average of its models is dropped")
             self._storage.disk.save("average", self._remove, list(labels))
             labels.clear()

@@ -109,6 +109,25 @@ def test_an_amended_end_drops_the_average_unless_it_leaves_no_time_for_a_decay(
     assert bool(run.num_samples) == any(run.directory.glob("fragments/*/average")) == is_kept
 
 
+@pytest.mark.parametrize(("growth", "is_kept"), [(2, False), (1, True)])
+def test_so_it_does_in_the_long_pause_after_a_slow_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, growth: int, is_kept: bool
+) -> None:
+    run, sample = Run(tmp_path), RunningAverage._sample_if_due
+
+    async def sample_slowly(average: RunningAverage, fragment: int) -> float:
+        return await sample(average, fragment) + 0.6  # and so pauses for 30 s
+
+    async def amend_the_end() -> None:
+        monkeypatch.setattr(RunningAverage, "_sample_if_due", sample_slowly)
+        await run.swarm.train(15)
+        end = growth * run.swarm.shells["anna"].node.strategy.tokens_merged
+        await run.order(Amendment(end_tokens=end), 5 + 20 * is_kept)
+
+    run.play(amend_the_end)
+    assert any(run.directory.glob("fragments/*/average")) == is_kept
+
+
 def test_a_run_with_an_end_keeps_no_average(tmp_path: Path) -> None:
     run = Run(tmp_path, end=EndSpec(tokens=10**6))
     run.play(lambda: run.swarm.train(1))
