@@ -176,6 +176,7 @@ class Node:
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.end.confirmed, "tally": tally}
+        later["agreed"], later["partners"] = state.end.agreed, self.ending.partners.save()
         later["several_invites"] = state.has_several_invites
         later["started"] = state.config.wait_for > 0 and not state.awaits_start
         later["read"] = self.dealer.save() if self.dealer else []
@@ -189,6 +190,8 @@ class Node:
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
         self.state.has_several_invites = bool(saved.get("several_invites"))
         self.state.end.confirmed = list(saved.get("confirmed", ()))
+        self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
+        self.ending.partners.resume(saved.get("partners", ()))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
         for packed, reason in saved.get("proofs", ()):
             try:
@@ -243,7 +246,7 @@ class Node:
             case events.OrdersFound(orders):
                 self._orders_found(orders)
             case events.InvitesListed():
-                self.start.invites = event
+                self.start.invites, self.ending.partners.invite_names = event, event.names
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():

@@ -69,7 +69,8 @@ class CommonStart:
         if (missing := num - ready - len(loading) - len(away)) > 0:
             parts.append(f"{missing} {'has' if missing == 1 else 'have'} not joined yet")
         if missing > 0 and (unused := self.invites.unused):
-            parts.append(f"nobody has used the invite{'s' * (len(unused) > 1)} of {_list(unused)}")
+            invites = "invites" if unused[1:] else "invite"
+            parts.append(f"nobody has used the {invites} of {name_list(unused)}")
         remedy = " `p2pdiloco start` starts without them." * node.config.is_observer
         return f"Waiting to start: {'; '.join(parts)}.{remedy}"
 
@@ -78,10 +79,10 @@ class CommonStart:
 
 
 def _are(names: Sequence[str]) -> str:
-    return f"{_list(names)} {'is' if len(names) == 1 else 'are'}"
+    return f"{name_list(names)} {'is' if len(names) == 1 else 'are'}"
 
 
-def _list(names: Sequence[str]) -> str:
+def name_list(names: Sequence[str]) -> str:
     shown = sorted(names)[:NAMES_SHOWN]
     *first, last = [*shown, f"{len(names) - len(shown)} more"] if names[NAMES_SHOWN:] else shown
     return f"{', '.join(first)} and {last}" if first else last

@@ -1,17 +1,20 @@
 """Ends a run: stop the learner, merge the last work, wait until all agree.
 
 Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
-rollback can take it up again. A model is *confirmed* once another node was seen to end with it. The
-first peer then *seals* it: a member that returns later takes that model, however much it has
-trained alone. Only a heavier model that is confirmed too breaks the seal, since the first peer may
-have missed the real end.
+rollback can take it up again. A model is *confirmed* once a node of another machine was seen to end
+with it. Nodes of one machine are away together, so their agreement is enough only while no partner
+is missing. The first peer then *seals* the model: a member that returns later takes it, however
+much it has trained alone. Only a heavier model that is confirmed breaks the seal, since the first
+peer may have missed the real end.
 """
 
 from collections.abc import Sequence
 from typing import Protocol
 
 from p2pdiloco.protocol.actions import PauseLearner
+from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.partners import Partners
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
@@ -25,6 +28,8 @@ STRAGGLERS_S = 120.0
 """Members that lack the final model are served for this long."""
 ALONE_S = 45.0
 """A node that has heard nobody confirm its model looks for this long for a newer one."""
+MISSING_S = 3600.0
+"""The owner's machine waits this long for missing partners: time to ask a friend to come back."""
 
 
 class Progress(Protocol):
@@ -54,12 +59,25 @@ class Ending:
         self.node, self._progress = node, progress
         self.is_finished = False
         self.explanation = ""
-        self._drained_at = 0.0
+        self.partners = Partners(node)
+        self.awaited: list[PeerId] = []
+        """The missing partners for which the owner's machine is waiting."""
+        self._drained_at = self._awaited_at = self._beat_at = node.now
         self._agreed_at: float | None = None
 
     @property
     def is_confirmed(self) -> bool:
         return self.node.is_confirmed
+
+    @property
+    def missing(self) -> list[PeerId]:
+        """The silent partners that may hold the final model in place of ours."""
+        return [] if self.is_confirmed or self.node.end.sealed_by else self.partners.missing
+
+    @property
+    def is_final(self) -> bool:
+        """Whether another node ends with our model, and nobody is missing who may hold another."""
+        return self.node.is_agreed and not self.missing
 
     def update(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
@@ -71,8 +89,8 @@ class Ending:
         node.note("the run has reached its end" if is_reached else "the run goes on")
         self._wait("merging the last work" if is_reached else "")
         if not is_reached:
-            node.end.confirmed = []
-        node.end.sealed_by = node.me if node.config.is_observer and node.is_confirmed else None
+            node.end.agreed, node.end.confirmed = [], []
+        node.end.sealed_by = node.me if node.config.is_observer and self.is_final else None
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Follows the first peer's seal, or breaks our own for a heavier confirmed model."""
@@ -94,6 +112,11 @@ class Ending:
     def beat(self) -> None:
         """Checks whether the node is finished; once per heartbeat period."""
         node = self.node
+        self.partners.beat()
+        has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
+        if has_slept and not self.is_finished:  # nobody could be heard, so the waits begin anew
+            self._drained_at = node.now
+        self._beat_at = node.now
         if not node.is_ending:
             return
         if node.end.sealed_by and not node.is_alive(node.end.sealed_by):
@@ -119,21 +142,26 @@ class Ending:
 
     def _wait(self, explanation: str) -> None:
         self.is_finished = self.node.end.is_drained = False
-        self.explanation, self._agreed_at = explanation, None
+        self.explanation, self._agreed_at, self.awaited = explanation, None, []
 
     def _await_agreement(self) -> None:
         node, heads, witnesses = self.node, self.node.heads, self._witnesses()
         if not node.end.is_drained:
             node.end.is_drained, self._drained_at = True, node.now
-        waited_s = (node.now - self._drained_at) / node.membership.slowness
-        agreeing = sum(h.is_drained and h.heads == heads for h in witnesses)
+        waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
+        agreeing = [h for h in witnesses if h.is_drained and h.heads == heads]
         if agreeing:
-            node.end.confirmed = [head.digest for head in heads]
-        behind = len(witnesses) - agreeing + (0 if node.end.sealed_by else self._num_unheard())
+            node.end.agreed = [head.digest for head in heads]
+        if not all(map(node.shares_machine, agreeing)):
+            node.end.confirmed = node.end.agreed
+        self.awaited = []
+        behind = len(witnesses) - len(agreeing) + (0 if node.end.sealed_by else self._num_unheard())
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
             self.explanation = f"{behind} of the other nodes do not hold the final model yet"
-        elif not node.is_confirmed and waited_s < ALONE_S:
+        elif self._may_await_partners() and self.missing:
+            self._await_partners()
+        elif not self.is_final and node.now < self._drained_at + ALONE_S * node.membership.slowness:
             self._agreed_at = None
             self.explanation = "looking for other nodes that may hold a newer model"
         elif self._agreed_at is None:
@@ -141,17 +169,44 @@ class Ending:
         elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
             self._finish()
 
+    def _may_await_partners(self) -> bool:
+        """Only the owner's machine waits, and not once the owner has ordered the end."""
+        node = self.node
+        if self.is_finished or (node.orders and node.orders.has_finish):
+            return False
+        is_owners = node.config.is_observer or node.is_beside_first_peer
+        return is_owners and node.now < self._drained_at + MISSING_S
+
+    def _await_partners(self) -> None:
+        self.awaited, self._awaited_at, self._agreed_at = self.missing, self.node.now, None
+        sentence = (
+            f"waiting up to {MISSING_S / 60:.0f} min for {self._missing_names()}, who may have "
+            "finished the run without this machine. `p2pdiloco join` there serves that model, and "
+            "`p2pdiloco finish` here goes on without it"
+        )
+        if sentence != self.explanation:
+            self.node.note(sentence)
+        self.explanation = sentence
+
+    def _missing_names(self) -> str:
+        return name_list(self.partners.names(self.missing))
+
+    def _outcome(self) -> str:
+        if self.is_confirmed:
+            return "other nodes have confirmed the final model"
+        if self.is_final:
+            return "only the nodes of this machine have ended with this model"
+        doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
+        others = "machine" if self.node.is_agreed else "node"
+        return f"no other {others} could confirm that this is the final model{doubt}"
+
     def _finish(self) -> None:
         node = self.node
-        self.explanation = (
-            "other nodes have confirmed the final model"
-            if node.is_confirmed
-            else "no other node could confirm that this is the final model"
-        )
+        self.explanation = self._outcome()
         if not self.is_finished:
             node.note(f"the run is finished; {self.explanation}")
         self.is_finished = True
-        if node.config.is_observer and node.is_confirmed:
+        if node.config.is_observer and self.is_final:
             node.end.sealed_by = node.me
 
     def _witnesses(self) -> list[Heartbeat]:

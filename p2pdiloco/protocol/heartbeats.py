@@ -128,6 +128,7 @@ class Heartbeats:
             is_sealed=state.end.sealed_by == state.me,
             is_drained=state.end.is_drained,
             is_confirmed=state.is_confirmed,
+            machine=state.config.machine,
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.learner.batches_tag,

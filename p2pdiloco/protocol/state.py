@@ -31,6 +31,7 @@ from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
     SLOW_LINKS_PROTOCOL_VERSION,
     Head,
+    Heartbeat,
     Message,
     Reading,
     head_of,
@@ -115,6 +116,8 @@ class NodeConfig:
     """This node's credential, which a run that counts by invite needs."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
+    machine: int = 0
+    """A tag that the nodes of one machine share; with 0 a node is a machine of its own."""
 
     @property
     def has_protocol_8(self) -> bool:
@@ -215,8 +218,10 @@ class RunEnd:
     since: float | None = None
     is_drained: bool = False
     """Whether the last work is merged, and no better model than ours is known."""
-    confirmed: list[str] = field(default_factory=list)
+    agreed: list[str] = field(default_factory=list)
     """The digests of the heads that another node was last seen to end with."""
+    confirmed: list[str] = field(default_factory=list)
+    """The same for the nodes of other machines."""
     sealed_by: PeerId | None = None
     """The first peer, once it holds the final model. No other peer is followed then."""
 
@@ -304,8 +309,13 @@ class CoreState:
         return tuple(head_of(register.chain) for register in self.registers)
 
     @property
-    def is_confirmed(self) -> bool:
+    def is_agreed(self) -> bool:
         """Whether another node was seen to end with the model that we hold."""
+        return self.is_ending and self.end.agreed == [head.digest for head in self.heads]
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a node of another machine was seen to end with the model that we hold."""
         return self.is_ending and self.end.confirmed == [head.digest for head in self.heads]
 
     @property
@@ -320,6 +330,16 @@ class CoreState:
     @property
     def pauses_learner(self) -> bool:
         return self.awaits_start or self.is_ending
+
+    def shares_machine(self, heartbeat: Heartbeat | None) -> bool:
+        """Whether the sender runs on this machine, and so is away whenever this node is."""
+        return heartbeat is not None and 0 != heartbeat.machine == self.config.machine
+
+    @property
+    def is_beside_first_peer(self) -> bool:
+        """Whether the first peer is running on this node's machine."""
+        known = map(self.membership.members.get, self.config.genesis_donors[:1])
+        return any(m and m.alive(self.now) and self.shares_machine(m.heartbeat) for m in known)
 
     def credential_of(self, peer: PeerId) -> Credential | None:
         """Returns the peer's credential, if it has shown one in a run that counts by invite."""

@@ -156,7 +156,7 @@ class Heartbeat:
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether it has seen another node ready to end with them."""
+    """Whether it has seen a node of another machine ready to end with them."""
     tallies: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
@@ -174,6 +174,8 @@ class Heartbeat:
     """Whether a sender that waits for the start could take its first step."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some lone work."""
+    machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """A tag that the nodes of one machine share. Earlier releases ignore it."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -49,7 +49,7 @@ class Adoption:
             for register, ours, theirs in zip(node.registers, node.heads, heads, strict=True):
                 if ours != theirs:
                     self._fetcher.ask(register, node.rng.choice(holders))
-        elif node.is_confirmed:
+        elif node.is_agreed:
             for register in node.registers:
                 node.ledger.share(register.index, register.version)
 

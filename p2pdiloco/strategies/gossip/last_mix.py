@@ -54,7 +54,7 @@ class LastMix:
     def begin(self) -> None:
         """Starts the last mix, unless the node has ended before, or has no valid, current state."""
         node, self._swaps = self.node, []
-        is_settled = node.is_confirmed or node.end.sealed_by or node.standstill.is_stalled
+        is_settled = node.is_agreed or node.end.sealed_by or node.standstill.is_stalled
         if is_settled or not node.ready or not all(map(has_valid_state, node.registers)):
             return
         row = Groups(self._sizes.group_max)(node.me, [node.me, *node.ready_peers], 0, self._seed)

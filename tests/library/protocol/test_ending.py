@@ -1,14 +1,20 @@
 """One node at the end of a run."""
 
+import json
+import random
+from dataclasses import replace
 from typing import Any
 
+import pytest
 from protocol_builders import BOOT, B, C, Script, issue, protocol_4
 
+from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, STRAGGLERS_S
+from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Amendment, Finish
+from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.wire import Left
 
 DONE = {"is_ending": True, "is_drained": True}
 
@@ -71,3 +77,92 @@ def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
     assert actions.PauseLearner(True) in script.do(events.OrdersFound((near,)))
     assert actions.PauseLearner(False) in script.do(events.OrdersFound((never,)))
     assert script.node.condition is Condition.TRAINING
+
+
+HERE, THERE = 1, 2
+END = Amendment(end_tokens=200)
+
+
+def first_peer(friends_machine: int = THERE) -> Script:
+    """It has heard the friend C. The owner's own node is B."""
+    script = protocol_4(version=1)
+    state = script.node.state
+    state.config = replace(state.config, is_observer=True, machine=HERE)
+    script.beat(C, name="cleo", machine=friends_machine, heads=state.heads)
+    script.wait(2.0)
+    return script
+
+
+def ends_within(script: Script, seconds: float, beside: PeerId = B, **friend: Any) -> bool:
+    """Reaches the end beside another node of this machine, which agrees."""
+    script.do(events.OrdersFound(tuple(issue(END))))
+    for _ in range(int(seconds)):
+        script.wait(1.0)
+        script.beat(beside, machine=HERE, heads=script.node.state.heads, **DONE)
+        if friend:
+            script.beat(C, machine=THERE, heads=script.node.state.heads, **friend)
+    return script.node.ending.is_finished
+
+
+def restart(script: Script) -> None:
+    state, saved = script.node.state, json.loads(json.dumps(script.node.save()))
+    chains, rng = [register.chain for register in state.registers], random.Random(0)
+    script.node = Node(state.config, state.signer, rng, script.now, chains, saved, state.orders)
+
+
+@pytest.mark.parametrize("is_at_end", [False, True])
+@pytest.mark.parametrize("absence", ["silence", "clock jump", "restart"])
+def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at_end: bool) -> None:
+    script = first_peer()
+    if is_at_end:
+        ends_within(script, 60)
+    if absence == "restart":
+        restart(script)
+    script.now += 10 * MISSING_S * (absence == "clock jump")
+    assert not ends_within(script, 900) and not script.node.state.is_confirmed
+    assert script.node.ending.awaited == [C]
+    assert "cleo" in script.notes[-1] and "p2pdiloco finish" in script.notes[-1]
+    assert not ends_within(script, 30, is_ending=True), "she gets time to compare"
+    assert ends_within(script, 8, **DONE) and script.node.state.is_confirmed
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_ordered: bool) -> None:
+    script = first_peer()
+    script.do(events.InvitesListed({C: "my sister"}))
+    assert not ends_within(script, 60)
+    if is_ordered:
+        script.do(events.OrdersFound(tuple(issue(END, Finish()))))
+    assert ends_within(script, 8 if is_ordered else MISSING_S)
+    assert script.node.ending.explanation.endswith("my sister may hold another")
+    assert not (script.node.ending.is_final or script.node.state.end.sealed_by)
+
+
+@pytest.mark.parametrize("friend", ["has left", "is revoked", "was on this machine"])
+def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(friend: str) -> None:
+    script = first_peer(HERE if friend == "was on this machine" else THERE)
+    if friend == "has left":
+        script.hear(C, Left())
+    script.wait(60)
+    if friend == "is revoked":
+        script.do(events.OrdersFound(tuple(issue(END, Revocation((C,))))))
+    for _ in range(2):
+        assert ends_within(script, 8) and script.node.state.end.sealed_by
+        assert not script.node.state.is_confirmed
+        restart(script)
+
+
+def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
+    script = first_peer()
+    script.beat(C, machine=THERE, **DONE)
+    script.hear(C, Left())
+    assert not ends_within(script, 200) and script.node.ending.awaited == [C]
+
+
+@pytest.mark.parametrize("beside", [B, BOOT])
+def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
+    script = first_peer()
+    state = script.node.state
+    state.config = replace(state.config, is_observer=False)
+    assert ends_within(script, ALONE_S + 10, beside) == (beside == B)
+    assert script.node.ending.missing == [C] and not state.is_confirmed
