@@ -14,6 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from p2pdiloco import _torchscript  # noqa: F401 (before any import of hivemind)
+
+# isort: split
 import numpy as np
 import torch
 from hivemind.averaging import DecentralizedAverager

@@ -3,3 +3,5 @@
 `membership/` says who may connect, `libp2p/` makes the connections, and `http/` is what peers serve
 over them.
 """
+
+from p2pdiloco import _torchscript  # noqa: F401 (before any import of hivemind)

@@ -1,0 +1,39 @@
+"""Lets hivemind 1.1.12 be imported with torch 2.16, which has removed `torch.jit.script`.
+
+Two of its modules decorate a function with it. While they load, torch is lent a decorator that
+leaves the function as it is. All of hivemind stays usable, and nothing is imported in advance.
+"""
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+_SCRIPTED = ("hivemind.moe.server.layers.common", "hivemind.utils.math")
+
+
+class _Finder(MetaPathFinder):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(fullname, path) if fullname in _SCRIPTED else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _Loader(fullname, spec.loader.path)
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        jit = vars(import_module("torch.jit"))
+        is_lent = "script" not in jit
+        jit.setdefault("script", lambda function: function)
+        try:
+            super().exec_module(module)
+        finally:
+            if is_lent:
+                del jit["script"]
+
+
+sys.meta_path.insert(0, _Finder())
