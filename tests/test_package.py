@@ -5,7 +5,7 @@ import sys
 import tarfile
 import tomllib
 import zipfile
-from importlib.metadata import packages_distributions
+from importlib.metadata import packages_distributions, requires, version
 from pathlib import Path
 
 import pytest
@@ -88,8 +88,8 @@ def test_bitsandbytes_is_required_exactly_where_it_has_wheels(
     system: str, machine: str, release: str, has_wheel: bool
 ) -> None:
     marker = next(each for each in REQUIREMENTS if each.name == "bitsandbytes").marker
-    version = f"Darwin Kernel Version {release}: Mon" if system == "darwin" else "#1 SMP"
-    facts = {"sys_platform": system, "platform_machine": machine, "platform_version": version}
+    kernel = f"Darwin Kernel Version {release}: Mon" if system == "darwin" else "#1 SMP"
+    facts = {"sys_platform": system, "platform_machine": machine, "platform_version": kernel}
     assert marker and marker.evaluate(facts) == has_wheel
 
 
@@ -114,3 +114,29 @@ def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes
     givers = packages_distributions()
     missing = {n for n in foreign if declared.isdisjoint(map(canonicalize_name, givers.get(n, ())))}
     assert "torch" in foreign and not missing
+
+
+def needed_by(requirements: list[str], extras: set[str], found: set[str]) -> set[str]:
+    """Adds what they install to `found`, but for the GPU's libraries, which torch pins itself."""
+    for each in map(Requirement, requirements):
+        name = canonicalize_name(each.name)
+        applies = not each.marker or any(each.marker.evaluate({"extra": e}) for e in {"", *extras})
+        if applies and name not in found and not name.startswith(("nvidia-", "cuda-", "triton")):
+            found.add(name)
+            needed_by(requires(name) or [], each.extras, found)
+    return found
+
+
+def test_the_extra_tested_pins_all_that_is_installed() -> None:
+    tested = [Requirement(line) for line in PROJECT["optional-dependencies"]["tested"]]
+    assert [each for each in tested if str(each.specifier) != f"=={PINS[each.name]}"] == []
+    needed = needed_by(PROJECT["dependencies"], set(), set())
+    if any(Version(version(name)).public != PINS[name] for name in needed & PINS.keys()):
+        pytest.skip("other versions than those of constraints.txt are installed")
+    assert needed == {each.name for each in tested if not each.marker or each.marker.evaluate()}
+
+
+def test_torch_is_capped() -> None:
+    """`.ci/fresh` runs the newest one below the cap."""
+    allowed = next(each for each in REQUIREMENTS if each.name == "torch").specifier
+    assert "2.99" not in allowed
