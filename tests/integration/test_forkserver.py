@@ -22,16 +22,17 @@ GONE_S = 60.0
 
 CHILD = """
 import os, sys, time
-control = int(sys.argv[1])
-said = f"{__name__} {os.getpid()} {os.getsid(0)} {os.fstat(int(sys.argv[2])).st_size}"
-os.write(control, said.encode())
-match os.read(control, 16):
-    case b"wait":
-        time.sleep(600)
-    case b"leave":
-        sys.exit("it was told to leave")
-    case b"fail":
-        raise RuntimeError("it was told to fail")
+if __name__ == "__main__":
+    control = int(sys.argv[1])
+    said = f"{__name__} {os.getpid()} {os.getsid(0)} {os.fstat(int(sys.argv[2])).st_size}"
+    os.write(control, said.encode())
+    match os.read(control, 16):
+        case b"wait":
+            time.sleep(600)
+        case b"leave":
+            sys.exit("it was told to leave")
+        case b"fail":
+            raise RuntimeError("it was told to fail")
 """
 
 DAEMON = """

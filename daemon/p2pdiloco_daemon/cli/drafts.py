@@ -18,6 +18,7 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl, new_model, sequence_length_for
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
+from p2pdiloco_daemon.system.import_failures import import_failure
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -34,6 +35,8 @@ def pretrained_draft(
         config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
         problem = "names no width"
     except Exception as error:  # whichever HTTP library the hub client uses
+        if import_failure(error):
+            raise
         config, problem = {}, f"cannot be read ({one_line(error)})"
     if (width := width_in(config)) is None:
         print(

@@ -8,6 +8,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.signals import interruptible
 
@@ -25,6 +26,8 @@ def fitted(draft: RunSpec, base: Path) -> tuple[RunSpec, list[str]]:
         base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
         found = _survey(SurveyRequest(draft=draft, base=base))
     except (UserError, ChildFailed, OSError) as error:
+        if import_failure(error):
+            raise
         return draft, [f"the settings are not fitted to the data: {one_line(error)}"]
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if (adapter := draft.adapter) and found.targets:

@@ -17,6 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.libraries import keep_no_kernels
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
@@ -113,11 +114,13 @@ def _run(argv: Sequence[str] | None) -> int:
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code
-    except ExceptionGroup as group:  # a TaskGroup wraps even a single error
-        _, others = group.split(P2PDilocoError)
-        if others:
-            raise
-        raise _first(group) from group
+    except Exception as error:
+        if failure := import_failure(error):
+            raise failure from None
+        # A TaskGroup wraps even a single error.
+        if isinstance(error, ExceptionGroup) and not error.split(P2PDilocoError)[1]:
+            raise _first(error) from error
+        raise
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:

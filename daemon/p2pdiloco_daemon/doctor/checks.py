@@ -29,6 +29,7 @@ from p2pdiloco_daemon.doctor.torch_check import (
 )
 from p2pdiloco_daemon.doctor.visit_report import Visitor, VisitReport
 from p2pdiloco_daemon.limits.estimates import disk_bytes, estimate_memory, first_files
+from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
 
 
@@ -88,9 +89,13 @@ def _visit(target: Target, listen: tuple[str, int], has_torch: bool) -> VisitRep
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-doctor-") as scratch:
             visitor = _visitor(target, listen, Path(scratch))
             return asyncio.run(visit(visitor, attempts, Path(scratch)))
-    except* (UserError, OSError, ImportError) as group:
-        error = group.exceptions[0]
-    reason, _, advice = one_line(error).partition("; ")
+    except* Exception as group:
+        if failure := import_failure(group):
+            reason, _, advice = str(failure).rpartition("; ")
+        elif group.split((UserError, OSError, ImportError))[1]:
+            raise
+        else:
+            reason, _, advice = one_line(group.exceptions[0]).partition("; ")
     return VisitReport(attempts=attempts, obstacle=(reason, advice or "install p2pdiloco again"))
 
 

@@ -22,6 +22,7 @@ import psutil
 from setproctitle import setproctitle
 
 from p2pdiloco.errors import P2PDilocoError, one_line
+from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
@@ -174,6 +175,8 @@ def _run_rank(name: str, parent: int, run: Callable[[], None]) -> None:
 
 
 def _words(error: Exception) -> str:
+    if failure := import_failure(error):
+        return str(failure)
     if isinstance(error, P2PDilocoError | MemoryError):
         return one_line(error)
     frame = traceback.extract_tb(error.__traceback__)[-1]

@@ -22,7 +22,11 @@ from p2pdiloco_daemon.system.memory import container_limit_bytes
 @pytest.mark.parametrize(
     ("source", "timeout_s", "words"),
     [
-        ("raise ImportError('no libcudnn')", 300, "ImportError: no libcudnn"),
+        (
+            "raise ImportError('no libcudnn')",
+            300,
+            "torch fails on import (ImportError: no libcudnn)",
+        ),
         ("import os; os.kill(os.getpid(), 9)", 300, "its process was killed"),
         ("import signal; signal.pause()", 1, "no answer within 1 s"),
     ],

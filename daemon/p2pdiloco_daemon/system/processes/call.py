@@ -21,6 +21,7 @@ from typing import IO, Generic, TypeVar
 from pydantic import TypeAdapter
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.system.import_failures import IMPORT_FAILED_CODE, LibraryError, import_failure
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader, pack
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
@@ -106,6 +107,9 @@ async def call_in_child(
         await child.ends_within(EXIT_S)
         await asyncio.wait((reading,), timeout=EXIT_S)
     code, stderr = child.process.returncode, child.stderr_tail.decode(errors="replace").strip()
+    if code == IMPORT_FAILED_CODE and stderr:
+        sentence = stderr.splitlines()[-1]
+        raise ChildFailed(sentence, code, stderr) from LibraryError(sentence)
     raise ChildFailed(_cause_of_exit(code, stderr), code, stderr)
 
 
@@ -128,6 +132,8 @@ def serve(
         try:
             last = _Message("reply", _encode(function.reply, work(request, report_progress)))
         except P2PDilocoError as error:
+            if import_failure(error):
+                raise
             last = _Message("error", displayable(str(error)))
         control.sendall(pack(last))
 

@@ -12,7 +12,6 @@ import ctypes
 import gc
 import importlib
 import os
-import runpy
 import select
 import signal
 import socket
@@ -25,6 +24,7 @@ from typing import NoReturn
 
 from setproctitle import setproctitle
 
+from p2pdiloco_daemon.system.import_failures import run_child_module
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
 from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 
@@ -167,7 +167,11 @@ def order_sockets() -> tuple[socket.socket, socket.socket]:
 
 
 def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
-    """Forks children for `parent` until it exits or closes the socket."""
+    """Forks children for `parent` until it exits or closes the socket.
+
+    A failed import leaves half a package behind, which a second one may accept. So the next child
+    reports that error, and is the last.
+    """
     os.setsid()
     if not bind_to(parent):
         return
@@ -176,26 +180,31 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
         os.dup2(nothing, fd)
     os.close(nothing)
     setproctitle("p2pdiloco forkserver")
-    for module in preloaded:
-        _import(module)
+    error = _import(preloaded)
     while True:
         message, fds, _flags, _address = socket.recv_fds(orders, _ORDER_BYTES, _FDS_MAX)
         if not message:
             return
         module = message.decode()
-        _import(module)
+        error = error or _import([module])
         gc.freeze()  # the children's collector skips these objects, so their pages stay shared
         if os.fork() == 0:
             orders.close()
-            _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, *fds))
+            _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, error, *fds))
         os.wait()
+        if error:
+            return
         for fd in fds:
             os.close(fd)
 
 
-def _import(module: str) -> None:
-    with suppress(Exception):  # the child gets the same error and reports it
-        importlib.import_module(module)
+def _import(modules: Sequence[str]) -> Exception | None:
+    try:
+        for module in modules:
+            importlib.import_module(module)
+    except Exception as error:
+        return error
+    return None
 
 
 def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
@@ -206,7 +215,13 @@ def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
 
 
 def _run_child(
-    parent: int, middle: int, module: str, pid_fd: int, stderr_fd: int, *fds: int
+    parent: int,
+    middle: int,
+    module: str,
+    error: Exception | None,
+    pid_fd: int,
+    stderr_fd: int,
+    *fds: int,
 ) -> None:
     """Runs the module as `python -m` does, once `parent` has adopted this process."""
     os.setsid()
@@ -220,7 +235,7 @@ def _run_child(
     os.write(pid_fd, str(os.getpid()).encode())
     os.close(pid_fd)
     sys.modules.pop(module, None)  # it has been imported, not run
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    run_child_module(module, error)
 
 
 def _until_ended(pid: int) -> None:

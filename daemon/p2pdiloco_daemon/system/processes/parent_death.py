@@ -9,9 +9,10 @@ its parent; elsewhere the module itself must check.
 
 import ctypes
 import os
-import runpy
 import signal
 import sys
+
+from p2pdiloco_daemon.system.import_failures import run_child_module
 
 _PR_SET_PDEATHSIG = 1
 
@@ -45,7 +46,7 @@ def main() -> None:
     parent, module, *arguments = sys.argv[1:]
     if bind_to(int(parent)):
         sys.argv = [module, *arguments]
-        runpy.run_module(module, run_name="__main__", alter_sys=True)
+        run_child_module(module)
 
 
 if __name__ == "__main__":
