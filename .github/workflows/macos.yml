@@ -21,6 +21,11 @@ jobs:
         with:
           python-version: "3.13"
       - run: python -m pip install .
-      - run: .ci/readme
+      - run: DEVICE=cpu .ci/readme in_one_command
+      - run: .ci/readme every_help
+      # Hosted runners offer `mps`, but may fail to allocate on it.
+      - run: .ci/readme the_demo in_one_command step_by_step
+        continue-on-error: true
       - if: ${{ !cancelled() }}
+        continue-on-error: true
         run: p2pdiloco doctor --device

@@ -26,7 +26,7 @@ jobs:
       - name: Install without constraints.txt
         run: |
           python -m pip install --upgrade pip
-          python -m pip install torch --index-url https://download.pytorch.org/whl/cpu
+          python -m pip install "$(grep -o 'torch>=[^"]*' pyproject.toml)" --index-url https://download.pytorch.org/whl/cpu
           python -m pip install --editable . --group dev
           python -m pip freeze
       - name: Test, except in network namespaces
