@@ -49,7 +49,7 @@ from p2pdiloco.pacing import scaling
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
-from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec
+from p2pdiloco.spec import RunSpec
 
 NORM_RATIO_MAX = 20.0
 """The largest accepted ratio of an outer gradient's norm to its anchor's. The worst honest case
@@ -459,8 +459,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
-        allows_zero=spec.traits.may_send_zero
-        or spec.protocol_version >= STEERING_PROTOCOL_VERSION,  # older nodes refuse it
+        allows_zero=spec.traits.may_send_zero or spec.features.merges_zeros,
         stores_momentum=spec.stores_momentum,
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,

@@ -11,6 +11,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from p2pdiloco.features import Features, Rules, features_of
 from p2pdiloco.pacing import scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.pacing.link_budget import DENSITY_MIN as DENSITY_MIN
@@ -69,7 +70,11 @@ class Payloads:
     """The share of the values that the largest fragment has."""
     dense_bytes: int = 0
     """The size of all values in the run's codec, if that is dense."""
-    rules: schedule.Rules = "0.3"
+    rules: Rules = "0.3"
+
+    @property
+    def features(self) -> Features:
+        return features_of(rules=self.rules, plans_rounds=True)
 
     def density_of(self, fragment: int, density: float) -> float:
         """Returns a fragment's density. A small embedding is sent denser, up to a quarter of all
@@ -167,11 +172,11 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         period_reason = "fixed, because the run paces its merges"
     else:
         bounds = _full_bounds(budget, measured) if budget else _bounds(payloads, measured, pace_s)
-        if payloads.rules != "0.3" and payloads.dense_bytes and measured.uplinks:
+        if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
             bounds.append(_dense_bound(least, payloads, measured))
         period_s, period_reason = max((period_s, period_reason), *bounds)
     budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
-    if budget and payloads.rules != "0.3" and not budget.has_spreader:
+    if budget and payloads.features.fits_payloads and not budget.has_spreader:
         filled_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured))
         budget_s = min(budget_s, max(least_s, filled_s))
     density: float | None

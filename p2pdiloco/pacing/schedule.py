@@ -14,10 +14,7 @@ policy; and since the offset follows from the records of the lineage, all nodes 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Literal, NamedTuple, TypeAlias
-
-Rules: TypeAlias = Literal["0.3", "0.4"]
-"""The release whose timing of rounds a signed run keeps."""
+from typing import NamedTuple
 
 FLOOR_SHARE = 0.5
 """Launches may come twice as fast as H steps / P, to catch up after a pause, not faster."""

@@ -73,7 +73,7 @@ class Heartbeats:
 
     def _review_rests(self) -> None:
         state, membership = self.state, self.state.membership
-        is_stretched = state.config.saves_bandwidth and membership.tells_all(state.now)
+        is_stretched = state.config.features.saves_bandwidth and membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
         is_steady = (state.ready or state.config.is_observer) and not state.is_ending
         rests = self._rests_until.items() if is_stretched and is_steady else ()
@@ -136,7 +136,8 @@ class Heartbeats:
             is_resting=state.learner.is_resting,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
-            refuses_work=state.config.has_protocol_8 and state.now < state.trial.refuses_until,
+            refuses_work=state.config.features.announces_refusals
+            and state.now < state.trial.refuses_until,
         )
 
     def _head(self, register: FragmentProgress) -> Head:

@@ -108,7 +108,7 @@ def norm_limit_after(
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    keeps = config and config.rolls_out and config.has_protocol_8  # after steps without advantage
+    keeps = config and config.rolls_out and config.features.zero_keeps_norm_limit
     limit = before if keeps and not parent.norm else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
@@ -153,7 +153,7 @@ def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 def _planned_steps(num_parts: int, config: NodeConfig) -> int:
     """Returns the steps that count in a planned period, however slow the other members are. They
     are a small share of the run, so that no false claim ends it at once."""
-    if not config.saves_bandwidth:  # adaptive, from protocol 6 on
+    if not config.features.counts_planned_steps:
         return 0
     steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens
     return min(steps, end // (MERGES_MIN * config.step_tokens_max)) if end else steps

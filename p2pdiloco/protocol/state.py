@@ -9,11 +9,12 @@ from enum import Enum
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
+from p2pdiloco.features import Features, features_of
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
-from p2pdiloco.pacing.schedule import Clocks, Rules, SyncTimes
+from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.credentials import Credential
@@ -29,7 +30,6 @@ from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
-    SLOW_LINKS_PROTOCOL_VERSION,
     Head,
     Heartbeat,
     Message,
@@ -120,17 +120,9 @@ class NodeConfig:
     """A tag that the nodes of one machine share; with 0 a node is a machine of its own."""
 
     @property
-    def has_protocol_8(self) -> bool:
-        return self.protocol_version >= 8
-
-    @property
-    def rules(self) -> Rules:
-        return self.adaptive.rules if self.adaptive else "0.3"
-
-    @property
-    def saves_bandwidth(self) -> bool:
-        """Whether all nodes measure their uplinks, and send less on slow ones."""
-        return self.adaptive is not None and self.protocol_version >= SLOW_LINKS_PROTOCOL_VERSION
+    def features(self) -> Features:
+        rules = self.adaptive.rules if self.adaptive else "0.3"
+        return features_of(self.protocol_version, rules, self.adaptive is not None)
 
 
 class Condition(Enum):

@@ -31,14 +31,13 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
 """The version of a run that uses nothing newer. A node speaks the version of its run."""
-PROTOCOL_VERSION_MAX = 8
+PROTOCOL_VERSION_MAX = 9
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
 version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
-version 8 has a common start, a trend in the outer step, and the rules of 0.4."""
-SLOW_LINKS_PROTOCOL_VERSION = 6
-"""From this version on, nodes spare slow uplinks in ways that earlier releases do not know."""
+version 8 has a common start, a trend in the outer step, and the rules of 0.4; version 9 has the
+rules of 0.5. See `p2pdiloco.features`."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64

@@ -7,7 +7,7 @@ from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_
 from p2pdiloco.recipes.kinds import recipe_for
 from p2pdiloco.recipes.resolve import given_in, settings_of, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec
 from p2pdiloco.strategies.gossip.settings import follows_links
 
 HARMFUL_RATE_FACTOR = 3
@@ -136,7 +136,7 @@ def _idle_warning(draft: RunSpec) -> str | None:
         return (
             "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
         )
-    if draft.sync.has_newer_rules and not with_defaults(draft).plans_rounds:
+    if draft.sync.rules != SyncSpec().rules and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None
 

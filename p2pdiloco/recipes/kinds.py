@@ -23,10 +23,11 @@ def recipe_for(draft: RunSpec) -> Recipe:
     recipe = _recipe_of_0_3(draft)
     if draft.defaults in (None, "0.3") or draft.sync.strategy != "quorum":
         return recipe
+    rules = {"sync.rules": draft.defaults}
     if draft.rl:
-        return recipe | planned_rl(draft.model.checkpoint is not None)
+        return recipe | planned_rl(draft.model.checkpoint is not None) | rules
     is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
-    return recipe | {"sync.rules": "0.4"} | (scaled_adapter() if is_scaled_adapter else {})
+    return recipe | rules | (scaled_adapter() if is_scaled_adapter else {})
 
 
 def _recipe_of_0_3(draft: RunSpec) -> Recipe:
@@ -182,7 +183,7 @@ def planned_rl(is_pretrained: bool) -> Recipe:
     """Since 0.4, the rounds follow the links, and a pretrained model's payloads are thinned where
     they must be. The rest is kept whole, but out of the learner, which so stays on policy.
     Without a warm-up, Adam's first updates often settle a policy on one answer."""
-    planned: Recipe = {"sync.adaptive": True, "sync.rules": "0.4"}
+    planned: Recipe = {"sync.adaptive": True}
     thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
     return planned | thinned | {"inner.warmup_steps": 20} if is_pretrained else planned
 

@@ -166,7 +166,9 @@ class Swarm:
         spec = new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
         needs = {4: self.takes_orders, 6: self.autoscales, 7: self.by_invite}
         version = max((v for v in needs if needs[v]), default=1)
-        return spec.model_copy(update={"protocol_version": 8 if spec.needs_protocol_8 else version})
+        return spec.model_copy(
+            update={"protocol_version": max(version, spec.rounds_protocol_version)}
+        )
 
 
 def _new_run() -> RunSpec:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.spec.genesis import CODE_FILE, RunFile
-from p2pdiloco.spec.run import STEERING_PROTOCOL_VERSION, RunSpec
+from p2pdiloco.spec.run import RunSpec
 
 SHARDS_AHEAD = 2
 """A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
@@ -109,7 +109,7 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
     epochs, whose data is the members' own.
     """
     epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
-    if spec.protocol_version < STEERING_PROTOCOL_VERSION or not epoch_tokens:
+    if not (spec.features.deals_data and epoch_tokens):
         return None
     num_shards = len(training_shards(spec)) or 1
     return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))

@@ -10,6 +10,7 @@ from typing import Self
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pdiloco import registry
+from p2pdiloco.features import Features, features_of
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
@@ -21,10 +22,10 @@ from p2pdiloco.spec.section import Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.traits import TRAITS, TaskTraits
 
-DEFAULTS = "0.4"
+DEFAULTS = "0.5"
 """The value of the key `defaults` in a new draft."""
 
-KNOWN_DEFAULTS = ("0.2", "0.3", DEFAULTS)
+KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", DEFAULTS)
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
@@ -52,6 +53,9 @@ COMMON_START_PROTOCOL_VERSION = 8
 """The same for a run whose members wait for each other before their first step, or that has a
 trend or the rules of 0.4."""
 
+RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9}
+"""The protocol that each value of `sync.rules` needs."""
+
 
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
@@ -59,7 +63,7 @@ class RunSpec(Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
-    """The release whose recipe fills in the keys that a draft leaves out: "0.4", "0.3", or "0.2"
+    """The release whose recipe fills in the keys that a draft leaves out: "0.3" to "0.5", or "0.2"
     for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
     differs from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
@@ -254,7 +258,7 @@ class RunSpec(Section):
     @property
     def plans_rounds(self) -> bool:
         """Whether the rounds of a quorum follow the links. In rl they do since the rules of 0.4."""
-        is_new_rl = self.traits.rolls_out and self.sync.has_newer_rules
+        is_new_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
         return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
 
     @property
@@ -278,10 +282,20 @@ class RunSpec(Section):
         return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
 
     @property
-    def needs_protocol_8(self) -> bool:
-        """Whether the draft uses something that release 0.3.0 does not have."""
-        sync, start = self.sync, self.adapter and self.adapter.start
-        return bool(sync.has_newer_rules or sync.wait_for or self.outer.trend_decay or start)
+    def features(self) -> Features:
+        return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
+
+    @property
+    def rounds_protocol_version(self) -> int:
+        """The protocol that the rules, the start and the trend need."""
+        version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
+        start = self.adapter and self.adapter.start
+        has_newer_key = self.sync.wait_for or self.outer.trend_decay or start
+        if version > PROTOCOL_VERSION or not has_newer_key:
+            return version
+        if self.rl and not self.features.follows_trl:  # nodes of 0.4.0 would follow it all the same
+            return RULES_PROTOCOL_VERSIONS["0.5"]
+        return COMMON_START_PROTOCOL_VERSION
 
     @property
     def can_autoscale(self) -> bool:
@@ -297,7 +311,7 @@ class RunSpec(Section):
     @property
     def has_forecast(self) -> bool:
         """Whether the run is of the kind to which the forecast of a speed-up was fitted."""
-        is_thin = self.sync.is_sparse and self.sync.has_newer_rules
+        is_thin = self.sync.is_sparse and self.features.fits_payloads
         return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
 
     @property
@@ -322,7 +336,7 @@ class RunSpec(Section):
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
         has_rules = self.security != SecuritySpec() or self.end != EndSpec()
-        return has_rules or self.steers_learners or self.needs_protocol_8
+        return has_rules or self.steers_learners or self.rounds_protocol_version > PROTOCOL_VERSION
 
     @property
     def end_tokens(self) -> int | None:
@@ -344,8 +358,7 @@ class RunSpec(Section):
             version = STEERING_PROTOCOL_VERSION
         if self.security.by_invite:
             version = INVITES_PROTOCOL_VERSION
-        if self.needs_protocol_8:
-            version = COMMON_START_PROTOCOL_VERSION
+        version = max(version, self.rounds_protocol_version)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
         if not self.data.eval_paths:

@@ -4,7 +4,7 @@ from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from p2pdiloco.pacing.schedule import Rules
+from p2pdiloco.features import Rules
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
 
@@ -22,8 +22,8 @@ class SyncSpec(Section):
     `diloco`: the baseline, in which all learners block and merge at once."""
     adaptive: bool = added(False)
     """Except in diloco: H, tau, the grace window and the density follow the measured links and step
-    times. inner_steps and overlap_steps are then minimums. In rl it needs the rules "0.4", keeps H,
-    and sends all values if the links allow, and never fewer than `density`."""
+    times. inner_steps and overlap_steps are then minimums. In rl it needs rules from "0.4", keeps
+    H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
     """For quorum with adaptive: the release whose rules time the rounds.
     With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner."""
@@ -97,11 +97,6 @@ class SyncSpec(Section):
     def is_sparse(self) -> bool:
         """Whether contributions have a density, and their senders keep an error buffer."""
         return self.wire == "sparse"
-
-    @property
-    def has_newer_rules(self) -> bool:
-        """Whether the rounds follow later rules than those of 0.3, as only protocol 8 can."""
-        return self.rules != "0.3"
 
     @model_validator(mode="after")
     def _strategy_fits(self, info: ValidationInfo) -> Self:

@@ -9,7 +9,7 @@ from tiny_checkpoint import tiny_model, write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import COMMON_START_PROTOCOL_VERSION, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks.rl.environments import Ended
@@ -49,7 +49,7 @@ def check(source: str, rows: list[object] = ROWS) -> tuple[RunSpec, Report]:
 def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
     spec, report = check(EXACT)
     assert "\nsource =" not in Path("spec/run.toml").read_text()
-    assert spec.protocol_version == COMMON_START_PROTOCOL_VERSION
+    assert spec.protocol_version == 9
     assert spec.code_digest == sha256_of(Path("rewards.py"))
     assert spec.code_digest in "".join(report.lines())
     assert f"exactly {spec.sync.inner_steps} steps apart" in "".join(report.lines())

@@ -159,7 +159,7 @@ class Observer:
         }
         if self._peer.options.supervisor_fd is None:
             background["progress"] = show_progress(self._peer.status.build, lambda: self.own_loss)
-        if shell.node.state.config.saves_bandwidth:
+        if shell.node.state.config.features.saves_bandwidth:
             peer = self._peer
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network

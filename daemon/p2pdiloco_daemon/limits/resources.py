@@ -24,7 +24,7 @@ from p2pdiloco.models.fit import (
     plan_fit,
     smallest_fit,
 )
-from p2pdiloco.spec import STEERING_PROTOCOL_VERSION, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
@@ -70,7 +70,7 @@ def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
 def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
     """What a node must have. Before protocol 6 its worker counts only as in 0.2.0, so that an
     upgrade locks no member out."""
-    if spec.protocol_version >= STEERING_PROTOCOL_VERSION:
+    if spec.features.counts_worker_memory:
         return memory_to_join(spec, options)
     needs = estimate_memory(spec, _devices(options), options.preferences, options.is_sharded, None)
     worker = former_worker_bytes(spec) if spec.rl else 0

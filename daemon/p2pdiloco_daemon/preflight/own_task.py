@@ -109,7 +109,7 @@ def _source(name: str, inputs: Inputs) -> bytes:
 
 
 def _describe(code: Code, inputs: Inputs) -> Contents:
-    follows, passed = inputs.draft.needs_protocol_8, _passed_to_trl(code)
+    follows, passed = inputs.draft.features.follows_trl, _passed_to_trl(code)
     for each in passed if follows else ():
         if each.key == "reward_funcs" and isinstance(each.scope, ast.Assign | ast.Expr):
             raise UserError(
@@ -150,7 +150,7 @@ def _unread(passed: Sequence[Argument], follows: bool) -> str:
     others = sorted({each.key for each in passed}.difference(FOLLOWED))
     words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
     task = ", ".join(f"{key}={ast.unparse(value)}" for key, value, _ in passed if key in FOLLOWED)
-    return words if follows or not task else f'{words}. Only defaults = "0.4" reads {task}'
+    return words if follows or not task else f'{words}. Only defaults = "0.4" or later reads {task}'
 
 
 def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:

@@ -63,7 +63,7 @@ class Announcer:
     def committed(self, sender: PeerId, message: Committed) -> None:
         """Notes the route of a record, for when its merge has been applied."""
         is_allowed = message.route == "passed_on" or sender == message.record.synchronizer
-        if message.route and is_allowed and self.node.config.saves_bandwidth:
+        if message.route and is_allowed and self.node.config.features.saves_bandwidth:
             self._routed[message.record.fragment] = message
 
     def announce(self, record: Record, source: PeerId) -> None:
@@ -116,7 +116,7 @@ class Announcer:
         # The synchronizer begins with the fastest member, and the others at the opposite end.
         untold = [peer for peer in untold if node.is_alive(peer)]
         untold.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=not is_ours)
-        if node.config.rules != "0.3":
+        if node.config.features.tree_broadcast:
             first = [peer for peer in self._children(record) if peer in untold]
             untold = [peer for peer in untold if peer not in first] + first[::-1]
         if untold:
@@ -125,7 +125,7 @@ class Announcer:
     def _short_copy_s(self) -> float:
         node = self.node
         crowding = len(node.membership.alive(node.now)) / COPIES_AT_ONCE
-        return COPY_SHORT_S / (1.0 if node.config.rules == "0.3" else max(1.0, crowding))
+        return COPY_SHORT_S / (max(1.0, crowding) if node.config.features.tree_broadcast else 1.0)
 
     def _children(self, record: Record) -> list[PeerId]:
         """Returns whom we serve in a binomial tree, so that no two holders tell the same member.

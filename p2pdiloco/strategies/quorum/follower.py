@@ -128,7 +128,7 @@ class Follower(StateFetcher):
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
         """Whether to wait for the next record, so that not everybody asks the synchronizer."""
         node = self.node
-        is_genesis = version == 0 and node.config.rules != "0.3"  # it has no record to announce
+        is_genesis = version == 0 and node.config.features.tree_broadcast  # it has no record
         if version != register.version + 1 or is_genesis or self._is_small():
             return False
         if register.news_of != version:

@@ -123,7 +123,7 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
     which this node does not know as a member. Such a key may have signed it since."""
     shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
     now_s = node.now + node.clock_offset_s
-    return node.config.has_protocol_8 and any(
+    return node.config.features.witnesses_lapse and any(
         (node.orders and node.orders.revocation_of(each.peer, each.invite))
         or (each.grant.expires_at < now_s and node.invite_of(each.peer) != each.invite)
         for each in shown

@@ -210,7 +210,11 @@ class ModelCheck:
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Begins the trial of the sender's lineage if it is a rival."""
         node, invite = self.node, PeerId(self.node.invite_of(sender))
-        if not (heartbeat.refuses_work and node.config.has_protocol_8 and node.config.has_held_out):
+        if not (
+            heartbeat.refuses_work
+            and node.config.features.announces_refusals
+            and node.config.has_held_out
+        ):
             return
         is_idle = not (self.is_busy or self._is_scoring or heartbeat.is_checking or node.is_ending)
         is_due = is_idle and node.ready and self._rivals_tried.over(invite, node.now)

@@ -43,7 +43,7 @@ SLOW_PERIODS_KEPT = 4
 it misses most of them."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
-TURNOVERS_MIN, TURNOVERS_MIN_DECAYED = 32, {"0.3": 2.0, "0.4": 0.25}
+TURNOVERS_MIN, TURNOVERS_MIN_DECAYED, TURNOVERS_MIN_SPARSE_END = 32, 2.0, 0.25
 """Until its values have been sent this many times, much of what a fragment has learnt is still with
 the learners, and its last merge is dense. Decayed rates leave less behind."""
 DENSE_UPLOADS = 6
@@ -156,7 +156,9 @@ class QuorumState(CoreState):
             return False
         density = (self.plan or self.config.adaptive).density
         has_decayed = self.config.decays and self._is_at_end()
-        least = TURNOVERS_MIN_DECAYED[self.config.rules] if has_decayed else TURNOVERS_MIN
+        ends_sparse = self.config.features.ends_sparse
+        decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
+        least = decayed if has_decayed else TURNOVERS_MIN
         offer, head = register.offer, register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
         return density is not None and bool(is_decided or register.version * density < least)

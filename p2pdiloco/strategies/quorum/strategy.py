@@ -194,7 +194,7 @@ class QuorumStrategy(Strategy):
         """Returns the next synchronizers, which need our counters, and our deputies. Where all hear
         all, it is only the synchronizers of rounds that may be waiting for us."""
         state = self.state
-        is_sparing = state.config.saves_bandwidth and state.membership.tells_all(state.now)
+        is_sparing = state.config.features.saves_bandwidth and state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
         elected = {self.synchronizer_of(r)[0] for r in held}
         others = sorted(peer for peer in elected if peer and peer != state.me)

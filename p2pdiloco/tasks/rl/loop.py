@@ -69,8 +69,8 @@ class RlLoop(FittedLoop):
         self._reference_steps = rl_of(spec).reference_steps
         self._reference: torch.nn.Module | None = None
         self._reference_period: int | None = None
-        self._counts_updates = spec.needs_protocol_8
-        self._scales_rate = spec.needs_protocol_8 and spec.sync.merge == "mean"
+        self._counts_updates = spec.features.follows_trl
+        self._scales_rate = spec.features.follows_trl and spec.sync.merge == "mean"
         self._num_trajectories = rl_of(spec).num_groups * rl_of(spec).group_size
         limits = limits_of(spec)
         self._num_tokens_max = min(limits.turns_max * limits.answer_tokens_max, limits.tokens_max)

@@ -44,7 +44,7 @@ def limits_of(spec: RunSpec) -> Limits:
         turns_max=rl.turns_max,
         answer_tokens_max=rl.answer_tokens_max,
         tokens_max=spec.data.sequence_length,
-        marks_answers=spec.needs_protocol_8 and bool(rl.code),
+        marks_answers=spec.features.follows_trl and bool(rl.code),
     )
 
 
@@ -57,7 +57,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
     a `task` it is that of rl.environment."""
     rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
-    text_format, stops = _format(spec.data, rl, end_tokens, spec.needs_protocol_8)
+    text_format, stops = _format(spec.data, rl, end_tokens, spec.features.follows_trl)
     return RolloutConfig(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
         task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),

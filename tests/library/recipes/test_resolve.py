@@ -47,7 +47,7 @@ OTHER_VALUES: Keys = {
     "sync.merge": ["mean", "rda", "senders"],
     "sync.mix_wire": ["int8", "sparse"],
     "sync.mix": ["ring"],
-    "sync.rules": ["0.3", "0.4"],
+    "sync.rules": ["0.3", "0.4", "0.5"],
     "sync.mix2_tensors": ["ends"],
     "end.tokens": [1000],
     "end.epochs": [2.0],
@@ -147,7 +147,7 @@ def test_keys_that_cannot_fit_are_refused() -> None:
 
 @pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.4", in quotes'):
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.5", in quotes'):
         draft({}, defaults)
 
 
@@ -173,6 +173,18 @@ def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) ->
     assert new.protocol_version == 7 and b'"verification":"tolerant"' in canonical_bytes(new)
     assert old.protocol_version < 6 and b"verification" not in canonical_bytes(old)
     assert with_defaults(draft(keys), old).rl == old.rl
+
+
+@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", DEFAULTS])
+def test_a_common_start_does_not_change_how_rl_learns(defaults: str | None) -> None:
+    tensors = (TensorLayout(name="a", shape=(6,)),)
+    genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
+    plain, waiting = (
+        with_defaults(draft(KINDS["rl"] | keys, defaults)).with_genesis(genesis)
+        for keys in ({}, {"sync.wait_for": 2})
+    )
+    assert waiting.features.follows_trl == plain.features.follows_trl
+    assert waiting.model_copy(update={"protocol_version": 8}).features.follows_trl  # by 0.4.0
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -9,7 +9,7 @@ from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import SLOW_LINKS_PROTOCOL_VERSION, Committed
+from p2pdiloco.protocol.wire import Committed
 from p2pdiloco.strategies.quorum.announcer import SPREAD_S
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
@@ -19,7 +19,7 @@ OURS, THEIRS = make_record(synchronizer=A), make_record(synchronizer=B)
 DUE_S = SPREAD_S + 3 * OURS.payload_bytes / SLOW_MB_S / 1e6 + 0.1
 
 
-def slow_swarm(first_mb_s: float = 1.0, version: int = SLOW_LINKS_PROTOCOL_VERSION) -> Script:
+def slow_swarm(first_mb_s: float = 1.0, version: int = 6) -> Script:
     script = training(B, C, D)
     state = script.node.state
     payloads = Payloads(num_values=1000, density=0.1)

@@ -1,0 +1,73 @@
+"""What the nodes of a run do, as it follows from the versions in its signed spec.
+
+A run keeps the behaviour of the release that signed it, so that old and new nodes train together.
+Only this module compares versions; all other code asks for a feature by name.
+"""
+
+from dataclasses import dataclass
+from functools import cache
+from typing import Literal, TypeAlias, get_args
+
+Rules: TypeAlias = Literal["0.3", "0.4", "0.5"]
+"""The release whose rounds a run keeps, oldest first."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Features:
+    deals_data: bool
+    """Members share out the data, so that an epoch shows each example once."""
+    merges_zeros: bool
+    """An outer gradient may be zero."""
+    counts_worker_memory: bool
+    """A node is admitted only if its rollout worker fits as well."""
+    saves_bandwidth: bool
+    """Nodes measure their uplinks, and send less on slow ones."""
+    counts_planned_steps: bool
+    """The steps of any period that a plan may choose count, however slow the others are."""
+
+    announces_refusals: bool
+    """Heartbeats say that lone work was refused, and its maker then tries the refuser's."""
+    witnesses_lapse: bool
+    """The signature of a revoked or expired member witnesses nothing."""
+    zero_keeps_norm_limit: bool
+    """In rl, a merge without advantage does not lower the limit on the next one's norm."""
+    follows_trl: bool
+    """In rl, scripts, formats and the warm-up are read as by TRL, and the rate is scaled."""
+
+    plans_rl: bool
+    """The rounds of rl may follow the links."""
+    fits_payloads: bool
+    """Dense periods fit the uplinks, and a slow merge does not raise the density."""
+    tree_broadcast: bool
+    """A large merge goes down a binomial tree, and a joiner fetches version 0 unannounced."""
+    spaces_launches: bool
+    """Rounds that fill the links are spread over nearly the whole period."""
+    ends_sparse: bool
+    """Where the rates have decayed, only the shortest runs end with a dense merge."""
+
+    always_fills_links: bool
+    """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
+
+
+@cache
+def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = False) -> Features:
+    def since(release: Rules) -> bool:
+        return get_args(Rules).index(rules) >= get_args(Rules).index(release)
+
+    return Features(
+        deals_data=protocol >= 6,
+        merges_zeros=protocol >= 6,
+        counts_worker_memory=protocol >= 6,
+        saves_bandwidth=plans_rounds and protocol >= 6,
+        counts_planned_steps=plans_rounds and protocol >= 6,
+        announces_refusals=protocol >= 8,
+        witnesses_lapse=protocol >= 8,
+        zero_keeps_norm_limit=protocol >= 8,
+        follows_trl=since("0.4") or protocol == 8,  # 0.4.0 goes by the protocol alone
+        plans_rl=since("0.4"),
+        fits_payloads=plans_rounds and since("0.4"),
+        tree_broadcast=plans_rounds and since("0.4"),
+        spaces_launches=plans_rounds and since("0.4"),
+        ends_sparse=plans_rounds and since("0.4"),
+        always_fills_links=plans_rounds and since("0.5"),
+    )
