@@ -2,9 +2,8 @@
 
 import asyncio
 import contextlib
-import signal
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, e
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 SETTLE_TIMEOUT_S = 60.0
@@ -64,19 +64,6 @@ class StopRequests:
         else:
             self.stop.set()
 
-    @contextlib.contextmanager
-    def listening(self) -> Iterator[None]:
-        loop = asyncio.get_running_loop()
-        # SIGHUP: the terminal was closed; the nodes must not outlive it
-        signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        for number in signals:
-            loop.add_signal_handler(number, self.add)
-        try:
-            yield
-        finally:
-            for number in signals:
-                loop.remove_signal_handler(number)
-
 
 async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
     """The demo's JSON object; UserError if no node came up, CancelledError if none had time to."""
@@ -85,7 +72,7 @@ async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
     assert task
     requests = StopRequests(task.cancel)
     requests.hurry.set()  # nothing is trained yet: the first one drops everything
-    with requests.listening():
+    with calling_on_signals(requests.add):
         outcomes = await _train(options, display, requests)
         if not outcomes:
             if requests.stop.is_set():

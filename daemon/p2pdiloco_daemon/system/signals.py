@@ -4,8 +4,9 @@ import argparse
 import asyncio
 import logging
 import signal
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
 
@@ -40,13 +41,9 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
 
     if supervisor_fd is not None:
         loop.add_reader(supervisor_fd, on_supervisor_gone)
-    numbers = _numbers()
-    before = {number: signal.getsignal(number) for number in numbers}
-    for number in numbers:
-        loop.add_signal_handler(number, on_signal)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
     try:
-        yield stop
+        with calling_on_signals(on_signal):
+            yield stop
     except asyncio.CancelledError:
         if not stop.is_set():
             raise
@@ -54,6 +51,19 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
     finally:
         if supervisor_fd is not None:
             loop.remove_reader(supervisor_fd)
+
+
+@contextmanager
+def calling_on_signals(on_signal: Callable[[], None]) -> Iterator[None]:
+    """Calls `on_signal` on the running loop for each request to stop."""
+    loop, numbers, handle = asyncio.get_running_loop(), _numbers(), _handler(on_signal)
+    before = {number: signal.getsignal(number) for number in numbers}
+    for number in numbers:
+        loop.add_signal_handler(number, handle, number)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+    try:
+        yield
+    finally:
         for number in numbers:
             loop.remove_signal_handler(number)
             signal.signal(number, before[number])  # process 1 would drop it without a handler
@@ -81,12 +91,28 @@ def hold_stop_signals() -> None:
 @contextmanager
 def interruptible() -> Iterator[None]:
     """Makes every stop signal raise KeyboardInterrupt, so that blocking work cleans up."""
-    before = {number: signal.signal(number, signal.default_int_handler) for number in _numbers()}
+    handle = _handler(partial(signal.default_int_handler, signal.SIGINT, None))
+    before = {number: signal.signal(number, handle) for number in _numbers()}
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # which `asyncio.run` looks for
     try:
         yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def _handler(on_signal: Callable[[], None]) -> Callable[..., None]:
+    """Returns a handler for which a hangup counts only as the first signal. A closed window sends
+    two, from the shell and from the kernel, and neither asks to stop at once."""
+    is_first = True
+
+    def handle(number: int, _frame: object = None) -> None:
+        nonlocal is_first
+        counts, is_first = is_first or number != signal.SIGHUP, False
+        if counts:
+            on_signal()
+
+    return handle
 
 
 def _numbers() -> list[signal.Signals]:

@@ -56,3 +56,17 @@ def test_blocking_work_can_clean_up_after_sigterm() -> None:
     with pytest.raises(KeyboardInterrupt), interruptible():
         signal.raise_signal(signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) == before
+
+
+@pytest.mark.parametrize("first", [signal.SIGHUP, signal.SIGINT])
+def test_a_closed_window_never_cuts_an_orderly_stop_short(first: signal.Signals) -> None:
+    async def leave() -> bool:
+        with stop_signals() as stop:
+            signal.raise_signal(first)
+            signal.raise_signal(signal.SIGHUP)
+            await stop.wait()
+            await asyncio.sleep(0)
+            return True
+        return False
+
+    assert asyncio.run(leave())
