@@ -39,6 +39,7 @@ from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_prob
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
+from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 
 NODES_MAX = 16
@@ -168,6 +169,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         display.say(f"logs and directories of the nodes: {work}")
     print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)))
+    require_output()
     return 0 if well else 1
 
 

@@ -6,8 +6,12 @@ from setproctitle import setproctitle
 
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.demo.forked_command import receive_order
+from p2pdiloco_daemon.system.output import finish_output
 
 if __name__ == "__main__":
     arguments = receive_order(*map(int, sys.argv[1:]))
     setproctitle(" ".join([sys.executable, "-m", main.__module__, *arguments]))
-    sys.exit(main(arguments))
+    try:
+        sys.exit(main(arguments))
+    finally:
+        finish_output()  # a forked process runs no `atexit`

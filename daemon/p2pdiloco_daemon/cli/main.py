@@ -19,6 +19,7 @@ from pathlib import Path
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.libraries import keep_no_kernels
+from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 
@@ -51,6 +52,8 @@ COMMANDS = {
 """Each is a module of this package with `add_parser`. A test keeps the summaries equal."""
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
+_DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
+"""These go on whatever happens to their output."""
 _OUTPUT_ERRORS = "p2pdiloco-output"
 
 
@@ -125,6 +128,8 @@ def _run(argv: Sequence[str] | None) -> int:
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
     typed = [word for word in words if word in COMMANDS][:1]
+    if _DAEMONS.intersection(typed):
+        queue_output()  # before any library is imported and takes hold of a stream
     parser = build_parser(typed)
     if _READ_INVITES.intersection(typed):
         from p2pdiloco_daemon.cli.invite_argument import with_whole_invite

@@ -19,6 +19,7 @@ from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, wri
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
+from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 
@@ -57,7 +58,8 @@ class FinalExport:
 
     async def write(self) -> None:
         words, closing = await asyncio.to_thread(self._prepare)
-        code = await _call(cli_command("export", *words)) if words else 0
+        with queuing_children():
+            code = await _call(cli_command("export", *words)) if words else 0
         if code and await asyncio.to_thread(Path(words[-1], "README.md").exists):
             code = 0  # it has failed while it scored the model, after it had written all
         self.exit_code = 1 if code else 0

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from p2pdiloco_daemon.demo.processes import NodeProcess
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.system.output import is_output_behind
 
 _STATE_STYLES = {
     "training": "green",
@@ -52,7 +53,7 @@ class Display:
         self, nodes: Sequence[NodeProcess], statuses: Mapping[str, JsonObject], headline: str
     ) -> None:
         if self._console.is_terminal and self._live is not None:
-            self._live.update(view(nodes, statuses, headline), refresh=True)
+            self._live.update(view(nodes, statuses, headline), refresh=not is_output_behind())
         elif (now := time.monotonic()) >= self._next_line_at:
             self._next_line_at = now + PLAIN_REPORT_EVERY_S
             self.say(plain_line(nodes, statuses, headline))

@@ -16,6 +16,7 @@ from pydantic import TypeAdapter
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.limits.files import ControlState
 from p2pdiloco_daemon.status.app import page_url
+from p2pdiloco_daemon.system.output import passing_output_on
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import hold_stop_signals
 
@@ -59,7 +60,8 @@ def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[st
         os.set_inheritable(fd, True)
     command = cli_command("join")
     try:
-        os.execv(sys.executable, [*command, *options, f"{HANDOVER_FLAG}={reading}"])
+        with passing_output_on():
+            os.execv(sys.executable, [*command, *options, f"{HANDOVER_FLAG}={reading}"])
     except OSError as error:
         raise UserError(
             f"the node has saved and stopped, but {sys.executable} cannot be started again "

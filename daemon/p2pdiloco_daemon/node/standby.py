@@ -21,6 +21,7 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.output import finish_output
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.waiting import first_of
 
@@ -57,6 +58,7 @@ class Standby:
         if step is Next.RUN:
             importing.join()
         elif step is Next.EXIT and importing.is_alive():
+            finish_output()
             os._exit(0)  # The interpreter cannot shut down around a half-imported torch.
         return step
 

@@ -12,6 +12,7 @@ from rich.console import Console
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
@@ -58,7 +59,7 @@ SURVEY = ChildFunction("p2pdiloco_daemon.preflight.survey", SurveyRequest, NoneT
 def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:
     """Builds and tries the run in a child process; UserError if it cannot be trained."""
     try:
-        with interruptible():
+        with interruptible(), queuing_children():
             trial = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
             return asyncio.run(trial)
     except ChildFailed as error:

@@ -1,4 +1,4 @@
-"""The operating system: signals, logging, memory and child processes.
+"""The operating system: signals, logging, output, memory and child processes.
 
 Each module stands by itself. Most of the daemon relies on `processes/`, on the stop signals of
 `signals.py`, and on the bounded waits of `waiting.py`.

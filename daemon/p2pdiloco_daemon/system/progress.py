@@ -16,6 +16,7 @@ from rich.text import Text
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.display import rough_duration
+from p2pdiloco_daemon.system.output import is_output_behind
 
 LINE_EVERY_S = 10.0
 """Work that ends sooner leaves no line in a log file."""
@@ -182,7 +183,7 @@ class _Display(bars.Progress):
 
 @cache
 def _display() -> _Display:
-    return _Display(
+    display = _Display(
         bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(bar_width=20),
         bars.TextColumn("{task.fields[meter]}", markup=False),
@@ -191,3 +192,11 @@ def _display() -> _Display:
         transient=True,
         redirect_stdout=sys.stdout.isatty(),
     )
+    redraw = display.live.refresh
+
+    def redraw_unless_behind() -> None:
+        if not is_output_behind():
+            redraw()
+
+    display.live.refresh = redraw_unless_behind  # type: ignore[method-assign]
+    return display

@@ -2,18 +2,19 @@
 
 A supervised command shuts down cleanly when the pipe of `--supervisor-fd` closes, which it does
 however the supervisor ends. With `--events` it puts what the supervisor must know among its output,
-as a JSON text sequence (RFC 7464). Only the standard library is imported, for `service.supervisor`.
+as a JSON text sequence (RFC 7464). No third-party library is imported, for `service.supervisor`.
 """
 
 import json
 import logging
-import os
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple
+
+from p2pdiloco_daemon.system.output import write_output
 
 EVENTS_FLAG = "--events"
 _RECORD_SEPARATOR = b"\x1e"
@@ -52,8 +53,7 @@ def send_event(kind: EventKind, text: str = "") -> None:
     """Tells the supervisor, if it has asked for events and is still there."""
     if _sends_events:
         record = json.dumps([kind, text[:_EVENT_CHARACTERS_MAX]]).encode()
-        with suppress(OSError):
-            os.write(1, _RECORD_SEPARATOR + record + b"\n")
+        write_output(1, _RECORD_SEPARATOR + record + b"\n")
 
 
 def parse_line(line: bytes) -> tuple[str, Event | None]:

@@ -1,0 +1,228 @@
+"""Puts queues behind stdout and stderr, so that a held, slow or lost terminal cannot hurt a run.
+
+Streams that lead to one place share a queue, which keeps their order. What is queued survives an
+exec, and an exit. Until `queue_output` is called, and in a forked child, nothing here has any
+effect. What native code writes to descriptors 1 and 2 is not queued.
+"""
+
+import atexit
+import io
+import os
+import signal
+import sys
+import tempfile
+import termios
+import threading
+import tty
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import IO
+
+from p2pdiloco_daemon.system.output_queue import OutputQueue
+
+DRAIN_S = 1.0
+"""How long an exit or an exec waits for a queue, before it passes on what is left."""
+
+_NAMES = {1: "stdout", 2: "stderr"}
+_BACKLOG = "P2PDILOCO_BACKLOG_{}"
+"""The environment variable that names the descriptor of a stream's backlog, across an exec."""
+_READ_BYTES = 1 << 16
+
+_queues: dict[int, OutputQueue] = {}
+"""By standard descriptor. Each writes to a duplicate of it."""
+
+
+def queue_output() -> None:
+    """Replaces `sys.stdout` and `sys.stderr` for the rest of the process, unless a caller captures
+    them, or no thread can be started, which the command will then report."""
+    if _queues or not _has_standard_streams():
+        return
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # `stty tostop` would stop a background job
+    _flush()
+    _queues[2] = OutputQueue(os.dup(2), lambda _: None)
+    _queues[1] = _queues[2] if os.path.sameopenfile(1, 2) else OutputQueue(os.dup(1), _warn)
+    for fd, name in _NAMES.items():
+        if backlog := os.environ.pop(_BACKLOG.format(fd), None):
+            with open(int(backlog), "rb") as file:
+                _queues[fd].put(file.read())
+        setattr(sys, name, _Stream(fd, getattr(sys, name)))
+    atexit.register(finish_output)  # which comes after the traceback of a crash
+    _start()
+
+
+def write_output(fd: int, data: bytes) -> None:
+    """Writes to descriptor 1 or 2, through its queue if it has one. Errors are ignored."""
+    if queue := _queues.get(fd):
+        queue.put(data)
+        return
+    with suppress(OSError):
+        while data:
+            data = data[os.write(fd, data) :]
+
+
+def is_output_behind() -> bool:
+    """Whether stderr is held or slow, so that redrawing would only push lines out of its queue."""
+    return bool((queue := _queues.get(2)) and queue.is_behind)
+
+
+def require_output() -> None:
+    """Raises the OSError with which stdout has refused a command's result, if it has."""
+    if queue := _queues.get(1):
+        queue.drain(DRAIN_S)
+        if queue.error:
+            raise queue.error
+
+
+def finish_output() -> None:
+    """Ends the queues, also before `os._exit`. A `cat` stays behind with what a held destination
+    has not taken, until that takes it or is closed."""
+    for fd, backlog in _backlogs():
+        with suppress(OSError), _file_of(backlog) as file, open(os.devnull, "wb") as nothing:
+            for each in _descriptors()[_queues[fd]]:
+                os.dup2(nothing.fileno(), each)  # or the interpreter's last words would block
+            sources = (file.fileno(), _queues[fd].fd, nothing.fileno())
+            actions = [(os.POSIX_SPAWN_DUP2, source, i) for i, source in enumerate(sources)]
+            os.posix_spawnp("cat", ["cat"], {}, file_actions=actions, setpgroup=0, setsigmask=())
+    _queues.clear()
+
+
+@contextmanager
+def passing_output_on() -> Iterator[None]:
+    """Lets an exec within the block take the backlog along, for its `queue_output`."""
+    with ExitStack() as stack:
+        stack.callback(_start)
+        for fd, backlog in _backlogs():
+            with suppress(OSError):
+                file = stack.enter_context(_file_of(backlog))
+                os.set_inheritable(file.fileno(), True)
+                os.environ[_BACKLOG.format(fd)] = str(file.fileno())
+                stack.callback(os.environ.pop, _BACKLOG.format(fd))
+        yield
+
+
+@contextmanager
+def queuing_children() -> Iterator[None]:
+    """Leads descriptors 1 and 2 into the queues, for children that inherit them and end within the
+    block. They see a terminal where this process does."""
+    with ExitStack() as stack:
+        for queue, fds in _descriptors().items():
+            reading, writing = _channel_like(queue.fd)
+            copier = threading.Thread(target=_copy, args=(reading, queue), daemon=True)
+            copier.start()
+            stack.callback(copier.join, DRAIN_S)
+            stack.callback(os.close, writing)
+            for fd in fds:
+                stack.callback(os.dup2, queue.fd, fd)
+                os.dup2(writing, fd)
+        yield
+
+
+class _Descriptor(io.RawIOBase):
+    def __init__(self, fd: int) -> None:
+        self._fd, self.name = fd, f"<{_NAMES[fd]}>"
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: bytes) -> int:  # type: ignore[override]
+        write_output(self._fd, bytes(data))
+        return len(data)
+
+    def fileno(self) -> int:
+        return queue.fd if (queue := _queues.get(self._fd)) else self._fd
+
+    def isatty(self) -> bool:
+        return os.isatty(self.fileno())
+
+
+class _Stream(io.TextIOWrapper):
+    def __init__(self, fd: int, replaced: io.TextIOWrapper) -> None:
+        super().__init__(_Descriptor(fd), replaced.encoding, replaced.errors, line_buffering=True)
+        self._replaced = replaced  # which would close the descriptor if it were collected
+
+
+def _has_standard_streams() -> bool:
+    with suppress(OSError, ValueError):
+        return (sys.stdout.fileno(), sys.stderr.fileno()) == (1, 2)
+    return False
+
+
+def _warn(error: OSError) -> None:
+    write_output(2, f"warning: stdout cannot be written: {error.strerror}\n".encode())
+
+
+def _descriptors() -> dict[OutputQueue, list[int]]:
+    """Returns each queue once, stdout's first, with the descriptors that lead to it."""
+    fds = sorted(_queues)
+    return {_queues[fd]: [each for each in fds if _queues[each] is _queues[fd]] for fd in fds}
+
+
+def _flush() -> None:
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+
+
+def _backlogs() -> Iterator[tuple[int, bytes]]:
+    """Stops the queues, and yields what each could not write in time."""
+    _flush()
+    for queue, fds in _descriptors().items():
+        with suppress(KeyboardInterrupt):
+            queue.drain(DRAIN_S)
+        queue.stop()
+        if backlog := queue.unwritten():
+            yield fds[0], backlog
+
+
+@contextmanager
+def _file_of(data: bytes) -> Iterator[IO[bytes]]:
+    """Yields a file without a name: in memory if possible, since the disk may be full."""
+    in_memory = hasattr(os, "memfd_create")
+    with open(os.memfd_create("output"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
+        file.write(data)
+        file.flush()
+        file.seek(0)
+        yield file
+
+
+def _channel_like(fd: int) -> tuple[int, int]:
+    """Returns the ends of a terminal of the same size, if `fd` is one, or else of a pipe."""
+    try:
+        size = termios.tcgetwinsize(fd)
+        reading, writing = os.openpty()
+    except (OSError, termios.error):
+        return os.pipe()
+    tty.setraw(writing)
+    termios.tcsetwinsize(writing, size)
+    return reading, writing
+
+
+def _copy(reading: int, queue: OutputQueue) -> None:
+    with suppress(OSError):  # a terminal ends with EIO
+        for data in iter(partial(os.read, reading, _READ_BYTES), b""):
+            queue.put(data)
+    os.close(reading)
+
+
+def _start() -> None:
+    if not all(queue.start() for queue in _descriptors()):
+        backlogs = list(_backlogs())
+        _forget()
+        for fd, backlog in backlogs:
+            write_output(fd, backlog)
+
+
+def _stop() -> None:
+    for queue in _descriptors():
+        queue.stop()
+
+
+def _forget() -> None:
+    for queue in _descriptors():
+        os.close(queue.fd)
+    _queues.clear()
+
+
+# The forkserver must be forked from a single thread, and must not keep a pipe from ending.
+os.register_at_fork(before=_stop, after_in_parent=_start, after_in_child=_forget)

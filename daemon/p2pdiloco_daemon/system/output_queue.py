@@ -1,0 +1,132 @@
+"""A bounded queue before a terminal, pipe or file, so that no writer waits for it or fails."""
+
+import os
+import select
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+QUEUE_BYTES_MAX = 1 << 20
+"""Some ten thousand lines: more than a night's on a terminal."""
+BEHIND_S = 0.5
+"""A terminal that is being read takes its output well within this time."""
+POLL_S = 0.1
+"""How soon a thread whose destination is held notices that it should stop."""
+
+
+class OutputQueue:
+    """Writes to `fd` in order, in a thread. It drops the oldest lines when it is full, and those
+    that `fd` refuses, and says so in their place. `on_error` hears of each outage once."""
+
+    def __init__(self, fd: int, on_error: Callable[[OSError], None]) -> None:
+        self.fd = fd
+        self.error: OSError | None = None
+        """Why the last write failed, if it did."""
+        self._on_error = on_error
+        self._changed = threading.Condition()
+        self._lines: deque[bytes] = deque()
+        self._num_bytes = 0
+        self._num_dropped = 0
+        self._batch = b""
+        """What the thread has taken from the queue and not yet written."""
+        self._batch_lines = 0
+        """The lines that the batch stands for, with those that it reports as dropped."""
+        self._empty_at = 0.0
+        self._is_stopped = True
+        self._thread: threading.Thread | None = None
+
+    @property
+    def is_behind(self) -> bool:
+        return not self._is_empty() and time.monotonic() > self._empty_at + BEHIND_S
+
+    def put(self, data: bytes) -> None:
+        with self._changed:
+            if self._is_empty():
+                self._empty_at = time.monotonic()
+            self._lines.extend(data.splitlines(keepends=True))
+            self._num_bytes += len(data)
+            while self._num_bytes > QUEUE_BYTES_MAX and len(self._lines) > 1:
+                self._num_dropped += self._pop().count(b"\n")
+            self._changed.notify_all()
+
+    def start(self) -> bool:
+        """Starts writing, or goes on. Returns False at the limit of threads."""
+        # The thread inherits this mask, so it never gets a signal that the main thread holds.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        try:
+            with self._changed, suppress(RuntimeError):
+                self._is_stopped = False
+                if self._thread is None:
+                    thread = threading.Thread(target=self._run, name="output", daemon=True)
+                    thread.start()
+                    self._thread = thread
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return self._thread is not None
+
+    def stop(self) -> None:
+        """Ends the thread. One that is stuck within a write, and holds no lock, ends after it."""
+        with self._changed:
+            self._is_stopped, thread = True, self._thread
+            self._changed.notify_all()
+        if thread:
+            thread.join(POLL_S + BEHIND_S)
+
+    def drain(self, timeout_s: float) -> None:
+        with self._changed:
+            self._changed.wait_for(self._is_empty, timeout_s)
+
+    def unwritten(self) -> bytes:
+        """Returns what a stopped queue still holds."""
+        with self._changed:
+            return self._batch + (b"".join([self._note(), *self._lines]) if self._lines else b"")
+
+    def _is_empty(self) -> bool:
+        return not (self._batch or self._lines)
+
+    def _pop(self) -> bytes:
+        line = self._lines.popleft()
+        self._num_bytes -= len(line)
+        return line
+
+    def _note(self) -> bytes:
+        if not self._num_dropped:
+            return b""
+        lines = "1 line was" if self._num_dropped == 1 else f"{self._num_dropped} lines were"
+        why = self.error.strerror if self.error else "the output was not read in time"
+        return f"\np2pdiloco: {lines} dropped here: {why}\n".encode()
+
+    def _run(self) -> None:
+        while self._take_batch():
+            try:
+                # Waiting here, not in `write`, lets `stop` know exactly what has been written.
+                if select.select([], [self.fd], [], POLL_S)[1]:
+                    num_written = os.write(self.fd, self._batch[: select.PIPE_BUF])
+                    self.error, self._batch = None, self._batch[num_written:]
+            except BlockingIOError:  # another program has made the terminal non-blocking
+                time.sleep(POLL_S)
+            except OSError as error:
+                if self.error is None:
+                    self._on_error(error)
+                with self._changed:
+                    self.error, self._batch = error, b""
+                    self._num_dropped += self._batch_lines
+
+    def _take_batch(self) -> bool:
+        """Waits until there is something to write. Returns False if the thread is to end."""
+        with self._changed:
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._is_stopped or not self._is_empty())
+            if self._is_stopped:
+                self._thread = None
+                return False
+            if not self._batch:
+                lines = self._pop()
+                while self._lines and len(lines) + len(self._lines[0]) <= select.PIPE_BUF:
+                    lines += self._pop()
+                self._batch = self._note() + lines
+                self._batch_lines, self._num_dropped = self._num_dropped + lines.count(b"\n"), 0
+            return True
