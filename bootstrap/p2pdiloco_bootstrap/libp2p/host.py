@@ -183,6 +183,10 @@ class Host:
                 ours += [f"{circuit}/p2p/{self.peer_id}" for circuit in circuits]
         return ours
 
+    @property
+    def may_use_upnp(self) -> bool:
+        return self._options.upnp
+
     def reach(self) -> str | None:
         """Describes how others reach this host. Returns None if all are on this machine."""
         if self._options.announced:

@@ -31,6 +31,8 @@ class HostOptions:
     """public: be a relay from the start; private: nobody can dial it; auto: let peers find out."""
     announced: tuple[str, ...] = ()
     """Multiaddrs to tell others instead of what p2pd finds out, as behind a forwarded port."""
+    upnp: bool = True
+    """Whether to ask the router for a port, by UPnP or NAT-PMP. A host on loopback never does."""
     gate: Gate | None = None
     """None in a run that is open to anybody."""
     throttle: Throttle | None = None
@@ -62,7 +64,7 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
         "persistentConnMaxMsgSize": 4 << 20,
         "connManager": 1,
         "autonat": int(not local),
-        "natPortMap": int(not local),
+        "natPortMap": int(options.upnp and not local),
         "relay": 1,
         "relayService": int(relays and options.may_relay),
         "relayBufferSize": RELAY_BUFFER_BYTES,

@@ -24,6 +24,7 @@ from p2pdiloco_daemon.cli.numbers import count_of
 from p2pdiloco_daemon.cli.peer_place import free_port
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
+    add_upnp_option,
     announced_addresses,
     port_number,
     require_free,
@@ -118,6 +119,7 @@ def add_peer_options(parser: argparse._ActionsContainer) -> None:
         "under the person's data directory)",
     )
     add_announce_option(parser)
+    add_upnp_option(parser)
     parser.add_argument(
         "--relay",
         action="append",
@@ -246,6 +248,7 @@ def _options(
         listen=(arguments.listen, arguments.port),
         files=files,
         announced=announced_addresses(arguments.announce),
+        upnp=not arguments.no_upnp,
         relays=_tickets(arguments.relay),
         status_ports=(PAGE_PORT, 0) if arguments.status_port is None else (arguments.status_port,),
         follows=not arguments.no_follow,

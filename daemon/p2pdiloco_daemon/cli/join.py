@@ -10,7 +10,12 @@ from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_o
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.local_runs import add_run_choice
 from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.ports import add_announce_option, host_and_port, port_number
+from p2pdiloco_daemon.cli.ports import (
+    add_announce_option,
+    add_upnp_option,
+    host_and_port,
+    port_number,
+)
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
@@ -107,11 +112,14 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         help="address for the other nodes (default: every interface, IPv4 and IPv6, any free port)",
     )
     add_announce_option(group)
+    add_upnp_option(group)
     group.add_argument(
         "--name",
         help="what the other members see as this node's name; is remembered, and an empty one "
         "takes it back (default: the end of its id)",
     )
+    # This abbreviated --name before there was --no-upnp.
+    group.add_argument("--n", dest="name", help=argparse.SUPPRESS)
     group.add_argument(
         "--credit",
         action="store_true",

@@ -236,6 +236,7 @@ def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> No
         via=tuple(arguments.via),
         listen=arguments.listen,
         announced=announced_addresses(arguments.announce),
+        upnp=not arguments.no_upnp,
         device=device,
         more_devices=tuple(more_devices),
         idle_gpus=idle_gpus() if device == "cpu" and not is_chosen else (),

@@ -50,6 +50,14 @@ def add_announce_option(parser: argparse._ActionsContainer) -> None:
     )
 
 
+def add_upnp_option(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--no-upnp",
+        action="store_true",
+        help="do not ask the router to open a port, by UPnP or NAT-PMP; is remembered",
+    )
+
+
 def _announcement(text: str) -> str:
     """Checks the text and keeps it as typed, so that a service can repeat it."""
     announced_address(text := text.strip())

@@ -2,12 +2,15 @@
 
 import argparse
 import asyncio
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_daemon.cli.ports import (
     add_announce_option,
+    add_upnp_option,
     announced_addresses,
     port_number,
     require_free,
@@ -51,6 +54,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help=f"TCP port for the members; open it to the outside (default: {RelaySettings().port})",
     )
     add_announce_option(parser)
+    add_upnp_option(parser)
+    parser.add_argument(
+        "--forget", choices=["no-upnp"], metavar="no-upnp", help="ask the router for a port again"
+    )
     parser.add_argument(
         "--dir",
         type=directory_path,
@@ -65,7 +72,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.dir or relay_directory()
     configure_logging()
     with lock_relay_directory(directory):
-        settings = _given_settings(arguments) or remembered_settings(directory)
+        settings = _settings(arguments, directory)
         require_free(settings.listen, settings.port, "--port")
         remember_settings(directory, settings)
         if arguments.invite:
@@ -76,6 +83,15 @@ def run(arguments: argparse.Namespace) -> int:
         say = partial(print, flush=True)
         asyncio.run(run_relay(directory, settings, say, arguments.supervisor_fd))
     return 0
+
+
+def _settings(arguments: argparse.Namespace, directory: Path) -> RelaySettings:
+    """Addresses and UPnP are remembered apart, so that giving one does not reset the other."""
+    given, last = _given_settings(arguments), RelaySettings()
+    with suppress(UserError) if given else nullcontext():  # given ones replace a damaged file
+        last = remembered_settings(directory)
+    upnp = not arguments.no_upnp and (last.upnp or bool(arguments.forget))
+    return (given or last).model_copy(update={"upnp": upnp})
 
 
 def _given_settings(arguments: argparse.Namespace) -> RelaySettings | None:

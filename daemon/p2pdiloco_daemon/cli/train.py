@@ -154,6 +154,10 @@ def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
 def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
     """Returns its other options. The owner agrees to its own code and data."""
     words = [f"--listen={arguments.listen}:0", *["--forget=all"] * ("all" in arguments.forget)]
+    if arguments.no_upnp:
+        words.append("--no-upnp")
+    elif "no-upnp" in arguments.forget:
+        words.append("--forget=no-upnp")
     if arguments.status_port is not None:  # the usual ports are then somebody else's
         words.append("--port=0")
     if spec.adapter and spec.manifest and not spec.manifest.hub:  # links in place of a third copy

@@ -138,6 +138,7 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
         listen=(host, port or node_dir.listen_port(host)),  # invites name it, so it must stay
         reachability="public",
         announced=options.announced,
+        upnp=options.upnp,
         relays=tuple(address for ticket in options.relays for address in ticket.addresses),
         gate=gate,
         round_trips=status.traffic.round_trips,

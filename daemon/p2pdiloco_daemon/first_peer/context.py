@@ -26,6 +26,7 @@ class FirstPeerOptions:
     """The run's files by SHA-256."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
+    upnp: bool = True
     relays: tuple[RelayTicket, ...] = ()
     status_ports: tuple[int, ...] = (0,)
     """The page takes the first one that is free."""

@@ -72,6 +72,7 @@ async def deliver_once(
         identity_path=files.directory / PEER_KEY,
         bootstraps=tuple(addresses),
         reachability="private",
+        upnp=False,  # it only dials
         gate=first_peer_gate(files, owner, log),
     )
     async with open_host(options) as host:

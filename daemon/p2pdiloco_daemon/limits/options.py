@@ -32,6 +32,7 @@ class NodeOptions:
     """Addresses of members to try, beside those of the invite."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
+    upnp: bool = True
     rollouts: bool = False
     """Whether to answer completions, too; in an rl run a node generates in any case."""
     rollout_backend: str = TORCH

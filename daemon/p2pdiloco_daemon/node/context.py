@@ -178,6 +178,7 @@ def _host_options(
         listen=(host, port),
         bootstraps=node_dir.bootstraps,
         announced=options.announced,
+        upnp=options.upnp,
         gate=gate,
         round_trips=traffic.round_trips,
     )

@@ -75,7 +75,7 @@ async def wait_for_audience(
     def is_settled(audience: Audience) -> bool:
         if relays:
             return set(relays) <= set(multiaddrs.relays_in(audience.addresses))
-        return audience.is_open or audience.is_local
+        return audience.is_open or audience.is_local or not host.may_use_upnp
 
     now, patience_s = asyncio.get_running_loop().time, RELAY_S if relays else MAPPING_S
     deadline = now() + patience_s

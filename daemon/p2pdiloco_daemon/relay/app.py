@@ -58,6 +58,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
         identity_path=directory / IDENTITY_FILE,
         listen=(settings.listen, port),
         announced=settings.announced,
+        upnp=settings.upnp,
     )
     while (run := await asyncio.to_thread(joined_run, directory)) is None:
         claimed = asyncio.Event()

@@ -35,6 +35,7 @@ class RelaySettings(BaseModel, frozen=True):
     """One above a first peer's, so that a machine can run both."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
+    upnp: bool = True
 
 
 def lock_relay_directory(directory: Path) -> BinaryIO:
