@@ -62,6 +62,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         owner("amend", "--inner-lr", "1e-3", "--muon-lr", "1e-2", "--outer-lr", "1")
         best = best_of(KeptStates(kept_folder(first.directory), Scratch(None)).listed())
         assert best and best.loss
+        assert "before `amend --inner-lr 1.0 --muon-lr 1.0 --outer-lr 10.0`" in owner("rollback")
         assert re.search(rf"^ *{best.version} .* best$", owner("rollback"), re.MULTILINE)
         assert f"goes back to version {best.version} " in owner("rollback", "--best")
         first.end()

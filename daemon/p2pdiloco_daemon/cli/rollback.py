@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.protocol.orders import Rollback
+from p2pdiloco.protocol.orders import Amendment, Rollback
 from p2pdiloco_daemon.cli.local_runs import Purpose
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.best_model import Scale
@@ -17,6 +17,13 @@ from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import Scratch
+
+_AMEND_FLAGS = {
+    "inner_learning_rate": "--inner-lr",
+    "muon_learning_rate": "--muon-lr",
+    "outer_learning_rate": "--outer-lr",
+    "end_tokens": "--end-tokens",
+}
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -119,6 +126,8 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     else:
         harm = "reward from falling" if scale.is_reward else "loss from rising"
         print(f"to keep the {harm} again, `p2pdiloco amend` lowers the learning rates")
+    if kept.before_order and not log.has_finish:
+        print("amendments are not taken back: the run goes on with the newest rates and end")
     owned.spread(order)
     print("keep the first peer running until the members have fetched that state")
 
@@ -133,10 +142,27 @@ def _age(kept: KeptState) -> str:
 
 def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
     best, scale = best_of(states), _scale(owned)
-    rows = [("version", "taken", "tokens", scale.title, "")]
+    rows = [("version", "taken", "tokens", scale.title)]
+    notes, amendments = [""], _amendments(owned)
     for kept in reversed(states):
         loss = "-" if kept.loss is None else f"{scale.of(kept.loss):.4f}"
-        mark = "best" if kept is best else ""
-        rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss, mark))
+        before = kept.before_order and f"before `{amendments.get(kept.before_order, 'amend')}`"
+        notes.append(", ".join(filter(None, [before or "", "best" if kept is best else ""])))
+        rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.rjust, row, widths)).rstrip() for row in rows)
+    lines = ("  ".join(map(str.rjust, row, widths)) for row in rows)
+    return "\n".join(f"{line}  {note}".rstrip() for line, note in zip(lines, notes, strict=True))
+
+
+def _amendments(owned: OwnedRun) -> dict[int, str]:
+    """Returns a command for what each amendment has changed, by the number of its order."""
+    commands, before = {}, Amendment()
+    for order in owned.files.orders().orders:
+        if isinstance(after := order.body, Amendment):
+            words = [
+                f"{flag} {value}" if value else "--no-end"
+                for name, flag in _AMEND_FLAGS.items()
+                if (value := getattr(after, name)) not in (None, getattr(before, name))
+            ]
+            commands[order.number], before = " ".join(["amend", *words]), after
+    return commands

@@ -16,7 +16,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.protocol.orders import Order, targets_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -26,6 +26,7 @@ from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
+from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.first_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.first_peer.rewards import RunRewards
@@ -138,6 +139,10 @@ class Observer:
         run_id, roles = self._peer.node_dir.run_id, (BOOTSTRAP_ROLE, OBSERVER_ROLE)
         await discover(host, run_id, self.shell, self.shell.storage, self._node.look_again, roles)
 
+    async def keep_state_before(self, orders: Sequence[Order]) -> None:
+        if self._retention:
+            await self._retention.keep_before(orders)
+
     async def update_registry(self) -> None:
         node, storage, registry = self.shell.node, self.shell.storage, self._peer.registry
         held = [register.chain for register in node.state.registers]
@@ -165,7 +170,7 @@ class Observer:
                 shell, peer.exchange, peer.traffic, peer.network
             )
         if self._retention:
-            background["kept states"] = self._retention.run(lambda: not self._evaluator.problem)
+            background["kept states"] = self._retention.run()
         learner = self._learner
         if self._rewards:
             background["rewards"] = self._rewards.run()
@@ -242,6 +247,8 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         observer = await storage.disk.run(Observer, peer, node, curves, unscored)
         node.reporter.owner_view, observer.no_room = observer, no_room
         await observer.update_registry()  # before a catch-up replaces the chains
+        if peer.orders and (last := await storage.disk.run(read_members, directory)):
+            await observer.keep_state_before(peer.orders.orders[last.num_orders :])  # while down
         node.start()
         for name, work in observer.background_tasks().items():
             node.shell.start(work, name)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol.events import InvitesListed
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
 from p2pdiloco_daemon.first_peer.observer import Observer
@@ -29,6 +29,8 @@ class OrderWatcher:
     def __init__(self, peer: FirstPeer, observer: Observer | None) -> None:
         self._peer, self._observer = peer, observer
         self._failing: set[str] = set()
+        self._passed_on: tuple[Order, ...] = ()
+        """They stay new until the core has taken them."""
         self._saving = threading.Lock()
 
     async def run(self) -> None:
@@ -78,6 +80,8 @@ class OrderWatcher:
         issued = await asyncio.to_thread(self._peer.options.owner_files.issued)
         new = tuple(set(issued).difference(log.orders))
         if new and self._observer:
+            await self._observer.keep_state_before([o for o in new if o not in self._passed_on])
+            self._passed_on = new
             self._observer.shell.take_orders(new)
             return
         for order in new:

@@ -1,19 +1,20 @@
 """Decides which states the first peer keeps for a rollback.
 
-It keeps the one with the best score, and others that lie further apart the older they are. A best
-one that the write budget does not allow waits in memory; any other is skipped.
+It keeps the one with the best score, one before each amendment, and others that lie further apart
+the older they are. A best one that the write budget does not allow waits in memory, one before an
+amendment overdraws it, and any other is skipped.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.orders import Rollback, Target
+from p2pdiloco.protocol.orders import Amendment, Order, Rollback, Target
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel
 from p2pdiloco_daemon.first_peer.directory import kept_folder
@@ -34,9 +35,9 @@ FREE_SHARE = 1 / 4
 KEPT_SHARE = CHECKPOINT_SHARE / 2
 """Their share of the write budget. The best model has as much."""
 PERIOD_S = 60.0
-"""The shortest time between two states."""
-UNSCORED_S = 900.0
-"""The longest time between two states, whether or not there is a score."""
+"""A period without a score ends with a state that has none."""
+WHOLE_TRIES, WHOLE_POLL_S = 20, 0.05
+"""How long an amendment waits for a merge that is being applied. Its rates start two later."""
 REACH_S = 2 * 86_400.0
 """The age beyond which one state is enough. It covers a weekend."""
 KEPT = "kept state"
@@ -62,8 +63,8 @@ class CheckpointRetention:
         self._unwritten: KeptState | None = None
         """The best one, until it is written."""
         self._lacks_room = False
-        self._unscored_s = 0.0
-        """The time since the last offer."""
+        self._has_score = False
+        """Whether a score has come in this period."""
         with logging_store_errors():
             self._disk.keep_only(self._written)
 
@@ -87,7 +88,7 @@ class CheckpointRetention:
 
     def offer(self, candidate: Candidate, loss: float | None = None) -> None:
         kept = candidate.kept.model_copy(update={"loss": loss})
-        self._unscored_s = 0.0
+        self._has_score |= loss is not None
         same = [each for each in self._written if each.version == kept.version]
         if same and (loss is None or same[0].loss is not None):
             return
@@ -98,14 +99,25 @@ class CheckpointRetention:
         elif KEPT not in disk.deferred_writes and disk.try_spend(KEPT):
             disk.save(KEPT, write)
 
-    async def run(self, scores_work: Callable[[], bool]) -> None:
-        """Keeps states without a score whenever the evaluator offers none."""
+    async def run(self) -> None:
+        """Keeps states by time while scores are slow, or there are none."""
         while True:
+            self._has_score = False
             await asyncio.sleep(PERIOD_S)
-            self._unscored_s += PERIOD_S
-            is_due = self._unscored_s >= UNSCORED_S or not scores_work()
-            if is_due and (candidate := self.candidate()):
+            if not self._has_score and (candidate := self.candidate()):
                 self.offer(candidate)
+
+    async def keep_before(self, orders: Iterable[Order]) -> None:
+        """Keeps the current model if one of these orders, which it has yet to follow, amends."""
+        numbers = [order.number for order in orders if isinstance(order.body, Amendment)]
+        if not numbers:
+            return
+        for _ in range(WHOLE_TRIES):
+            if candidate := self.candidate():
+                self._storage.disk.try_spend(KEPT, is_forced=True)
+                break
+            await asyncio.sleep(WHOLE_POLL_S)
+        self._storage.disk.save(KEPT, self._write_before, min(numbers), candidate)
 
     async def reset_scores(self, best: ScoredModel | None) -> None:
         """Gives the best model's state its new score, and clears the scores of all others."""
@@ -119,25 +131,53 @@ class CheckpointRetention:
         await self._storage.disk.write_now(KEPT)
         await self._storage.disk.run(describe)
 
+    def _write_before(self, number: int, candidate: Candidate | None) -> None:
+        """Saves and marks the state. Where that fails, the newest kept one gets the mark."""
+        mark = {"before_order": number}
+        try:
+            if candidate:
+                self._write(replace(candidate, kept=candidate.kept.model_copy(update=mark)))
+        finally:
+            marks = [each.before_order for each in self._written]
+            if not marks:
+                logger.warning("no state from before the amendment is kept for `rollback`")
+            elif number not in marks and marks[-1] is None:
+                self._disk.describe(self._written[-1].model_copy(update=mark))
+                self._written = self._disk.listed()
+
     def _write(self, candidate: Candidate) -> None:
-        """Saves a state if it survives the thinning, and removes others, in the disk thread."""
+        """Saves a state, or adds to its description, in the disk thread."""
         kept, before = candidate.kept, self._disk.listed()
         try:
-            capacity = self._capacity(len(before))
-            is_new = all(each.version != kept.version for each in before)
-            if kept.loss is not None and any(each.targets == kept.targets for each in before):
-                self._disk.describe(kept)
-            elif capacity and is_new and kept in thinned([*before, kept], capacity):
-                self._disk.write(kept, candidate.checkpoint)
-                with self._files.locked():  # no order may name a state while it is removed
-                    named = self._named(
-                        min(each.records[-1].epoch for each in candidate.checkpoint)
-                    )
-                    self._disk.keep_only(thinned([*before, kept], capacity, named))
+            if same := next((each for each in before if each.targets == kept.targets), None):
+                loss = same.loss if kept.loss is None else kept.loss
+                known = {"loss": loss, "before_order": same.before_order or kept.before_order}
+                self._disk.describe(same.model_copy(update=known))
+            else:
+                self._add(candidate, before)
         finally:
             self._written = self._disk.listed()
             if self._unwritten is kept:
                 self._unwritten = None
+
+    def _add(self, candidate: Candidate, before: Sequence[KeptState]) -> None:
+        """Saves a new state if it survives the thinning, and removes others. A version names one
+        state, so it replaces an ordinary one of its version."""
+        kept, capacity = candidate.kept, self._capacity(len(before))
+        epoch = min(each.records[-1].epoch for each in candidate.checkpoint)
+        others = [each for each in before if each.version != kept.version]
+        after = sorted([*others, kept], key=lambda each: each.taken_at)
+        if not capacity or kept not in thinned(after, capacity):
+            return
+        if rival := next((each for each in before if each not in others), None):
+            with self._files.locked():
+                is_best = rival is best_of([*before, kept])
+                if is_best or rival.before_order or rival.version in self._named(epoch):
+                    return
+                self._disk.keep_only(others)
+        self._disk.write(kept, candidate.checkpoint)
+        with self._files.locked():  # no order may name a state while it is removed
+            self._disk.keep_only(thinned(after, capacity, self._named(epoch)))
 
     def _capacity(self, num_kept: int) -> int:
         with disk_access(self._files.directory):
@@ -163,13 +203,19 @@ def capacity_of(state_bytes: int, free_bytes: int) -> int:
 
 def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) -> list[KeptState]:
     """Drops all but `num` of the states, which are oldest first. The best and the `named` versions
-    always stay."""
-    kept, best = list(states), best_of(states)
-    while len(kept) > num:
+    always stay. Those before recent amendments go last, in up to half of the places."""
+    best, now = best_of(states), states[-1].taken_at
+    fixed = [each for each in states if each is best or each.version in named]
+    marked = [each for each in states if each.before_order and now - each.taken_at <= REACH_S]
+    spared = _spaced(marked, max(2, num // 2), fixed)
+    return _spaced(_spaced(states, num, [*fixed, *spared]), num, fixed)
+
+
+def _spaced(states: Sequence[KeptState], num: int, fixed: Sequence[KeptState]) -> list[KeptState]:
+    """Drops those that leave the smallest gaps, until `num` or only the `fixed` are left."""
+    kept = list(states)
+    while len(kept) > num and (free := [i for i, each in enumerate(kept) if each not in fixed]):
         ages_s = [max(0.0, kept[-1].taken_at - each.taken_at) + PERIOD_S for each in kept]
-        free = [i for i, each in enumerate(kept) if each is not best and each.version not in named]
-        if not free:
-            break
         del kept[min(free, key=partial(_gap_without, ages_s))]
     return kept
 

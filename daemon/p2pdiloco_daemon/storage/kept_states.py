@@ -54,6 +54,8 @@ class KeptState(BaseModel, frozen=True):
     """In seconds since 1970."""
     loss: float | None = None
     """The held-out loss at that time, in nats per token. In an rl run, the negative reward."""
+    before_order: int | None = None
+    """The number of the amendment before which it was kept."""
 
     @property
     def version(self) -> int:

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -73,6 +73,11 @@ class Run:
             if is_offered:
                 self.retention.offer(candidate, loss)
 
+    def amend(self, *words: str) -> None:
+        assert main(["amend", *words, "--dir", str(self.files.directory)]) == 0
+        self.capsys.readouterr()
+        run_virtual(self.retention.keep_before(self.files.issued()[-1:]))
+
     def kept(self) -> list[str]:
         return sorted(path.name for path in kept_folder(self.files.directory).glob("*"))
 
@@ -131,13 +136,10 @@ def test_kept_states_leave_most_of_the_disk_free(state_gb: float, free_gb: int, 
     assert capacity_of(int(state_gb * GB), free_gb * GB) == num
 
 
-@pytest.mark.parametrize(("scores_work", "period_s"), [(False, 60), (True, retention.UNSCORED_S)])
-def test_states_are_kept_without_scores_and_rollback_takes_them(
-    run: Run, scores_work: bool, period_s: float
-) -> None:
+def test_states_are_kept_without_scores_and_rollback_takes_them(run: Run) -> None:
     async def follow() -> None:
-        keeping = asyncio.create_task(run.retention.run(lambda: scores_work))
-        await asyncio.sleep(period_s - 1)
+        keeping = asyncio.create_task(run.retention.run())
+        await asyncio.sleep(retention.PERIOD_S - 1)
         assert run.kept() == []
         await asyncio.sleep(2)
         keeping.cancel()
@@ -146,6 +148,72 @@ def test_states_are_kept_without_scores_and_rollback_takes_them(
     run_virtual(follow())
     assert run.say().splitlines()[1].split()[::5] == ["1", "-"]
     assert "goes back to version 1 " in run.say("--to", "1")
+
+
+def test_each_amendment_keeps_a_state_over_the_budget_and_the_list_names_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
+    for words in ("--outer-lr 9.5", "--inner-lr 0.001 --no-end"):
+        run.merge(None)
+        run.amend(*words.split())
+        assert run.say().splitlines()[1].endswith(f"-  before `amend {words}`")
+    assert "amendments are not taken back" in run.say("--to", "1")
+
+
+def test_that_state_outlasts_its_late_score_a_restart_and_bad_states(run: Run) -> None:
+    run.merge(1, 3, None)
+    run.amend("--outer-lr", "9.5")
+    run.retention.offer(run.retention.candidate(), 2.0)
+    run.start()
+    run.merge(None, None, None, *[9] * 2 * STATES_MAX)
+    assert "2.0000  before `amend --outer-lr 9.5`" in run.say() and len(run.kept()) == STATES_MAX
+
+
+def test_without_a_whole_model_an_amendment_marks_the_newest_state_or_warns(
+    run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    run.state = None
+    run.amend("--outer-lr", "0.5")
+    assert "no state from before the amendment" in caplog.text
+    run.merge(3, 2)
+    run.state = None
+    run.amend("--no-end")
+    assert run.say().splitlines()[1].endswith("2.0000  before `amend --no-end`, best")
+
+
+def kept_at(minute: int, **facts: float | None) -> KeptState:
+    targets = (Target(minute, "0" * 64),)
+    return KeptState(targets=targets, digests=(), tokens=0, taken_at=60 * minute, **facts)
+
+
+@pytest.mark.parametrize(("num", "num_repairs"), [(2, 0), (3, 9), (STATES_MAX, 9)])
+def test_neither_a_bad_night_nor_tries_at_repair_push_out_the_state_before_the_mistake(
+    num: int, num_repairs: int
+) -> None:
+    states = [kept_at(1, loss=1)]
+    for minute in range(2, 720):
+        number = minute if 100 <= minute <= 100 + num_repairs else None
+        states = thinned([*states, kept_at(minute, before_order=number)], num)
+    assert len(states) == num and {1, 100} <= {each.version for each in states}
+    assert thinned([*states, kept_at(5000)], num)[-1].version == 5000
+
+
+def test_a_state_from_shortly_before_any_moment_is_kept_by_time() -> None:
+    states: list[KeptState] = []
+    for now in range(1, 720):
+        states = thinned([*states, kept_at(now)], STATES_MAX)
+        for bad_minutes in (each for each in (5, 30, 120) if each < now):
+            assert any(bad_minutes <= now - each.version < 10 * bad_minutes for each in states)
+
+
+def test_a_state_kept_by_time_gives_way_to_a_scored_one_of_its_version(run: Run) -> None:
+    run.merge(None, is_offered=False)
+    scored = run.retention.candidate()
+    other = scored.kept.model_copy(update={"targets": (Target(1, "f" * 64),)})
+    run.retention.offer(replace(scored, kept=other))
+    run.retention.offer(scored, 2.0)
+    assert run.retention.best.targets == scored.kept.targets and run.kept() == ["1"]
 
 
 def test_a_score_that_comes_late_is_added_to_its_state(run: Run) -> None:
