@@ -57,6 +57,8 @@ def test_a_plain_join_takes_the_last_options_and_says_so(
         ("--devices 2", "--shard", "--devices=2 --shard"),
         ("--device cpu --attach", "--devices 2", "--devices=2"),
         ("--stay --credit --micro-batch 2", "--forget stay --forget micro-batch", "--credit"),
+        ("--no-upnp", "--stay", "--no-upnp --stay"),
+        ("--no-upnp", "--forget no-upnp", ""),
         ("--rollouts --pacing-target 1", "--forget rollouts", ""),
         ("--stay --credit", "--forget all --port 0 --compile", "--compile"),
     ],
