@@ -20,7 +20,7 @@ from p2pdiloco.spec.toml import describe_errors
 from p2pdiloco_daemon.learner.attached import why_not_attachable
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, daemon_bytes, disk_bytes
 from p2pdiloco_daemon.preflight.genesis_files import describe_files, write_first_states
-from p2pdiloco_daemon.preflight.report import Writes, writes_of
+from p2pdiloco_daemon.preflight.report import GOSSIP_LACKS, Writes, writes_of
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 
@@ -38,6 +38,7 @@ class ModuleReport(BaseModel):
     memory_bytes: int
     disk_bytes: int
     writes: Writes
+    gossips: bool = False
 
     def lines(self) -> list[str]:
         sent, compared = self.num_carried_tensors, self.num_compared_tensors
@@ -45,6 +46,7 @@ class ModuleReport(BaseModel):
         return [
             f"run {self.name}: each member's script builds and trains a {self.class_name}",
             f"parameters: {self.num_trained_parameters:,}, sent with the codec {self.codec}",
+            *([f"it gossips, with {GOSSIP_LACKS}"] if self.gossips else []),
             f"buffers: {self.num_buffer_values:,} values, merged by their mean",
             f"fixed tensors: {sent} sent to the members, {compared} compared by digest",
             f"beside its script, a node needs about {memory} of memory and {disk} of disk",
@@ -122,7 +124,8 @@ def _report(spec: RunSpec, layout: ModuleLayout, values: dict[str, Tensor]) -> M
         num_buffer_values=layout.num_values("buffer"),
         num_carried_tensors=sum(name in values for name in fixed),
         num_compared_tensors=sum(name not in values for name in fixed),
-        codec=spec.sync.wire,
+        codec=spec.sync.mix_wire if spec.sync.gossips else spec.sync.wire,
+        gossips=spec.sync.gossips,
         memory_bytes=daemon_bytes(spec) + DAEMON_FIXED_BYTES,
         disk_bytes=disk_bytes(spec) + sum(file.num_bytes for file in listed(spec)),
         writes=writes_of(spec),

@@ -12,6 +12,7 @@ from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco.strategies.gossip.settings import blocking_mix
 from p2pdiloco_daemon.limits.estimates import plan_write_cache, save_period_s, scratch_bytes
 from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
@@ -19,6 +20,7 @@ from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, P
 from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
+GOSSIP_LACKS = "no robust merges and no `rollback`: one bad member can spoil the model"
 CLASSES_SHOWN = 12
 """`check --json` lists all."""
 
@@ -121,8 +123,17 @@ class NodeNeeds(BaseModel):
     writes: Writes
 
 
+class Mixing(BaseModel):
+    """How a run that gossips mixes parameters."""
+
+    topology: str
+    codec: str
+    has_outer_gradients: bool
+    """Whether it mixes those too. Only then do the method's codec and merge rule apply."""
+
+
 class Method(BaseModel):
-    """The run's optimizer, codec and merge settings."""
+    """The run's strategy, optimizer, codec and merge settings."""
 
     optimizer: str
     codec: str
@@ -131,6 +142,8 @@ class Method(BaseModel):
     adaptive: bool
     keep_in_flight: float
     autoscales: bool = False
+    strategy: str = "quorum"
+    mixing: Mixing | None = None
 
 
 class EndFacts(BaseModel):
@@ -224,7 +237,14 @@ class Checked(BaseModel):
 
 
 def method_of(spec: RunSpec) -> Method:
+    mixing = Mixing(
+        topology=spec.sync.mix,
+        codec=spec.sync.mix_wire,
+        has_outer_gradients=blocking_mix(spec) is not None,
+    )
     return Method(
+        strategy=spec.sync.strategy,
+        mixing=mixing if spec.sync.gossips else None,
         optimizer=spec.inner.optimizer,
         codec=spec.sync.wire,
         density=spec.sync.density if spec.sync.wire == "sparse" else None,
@@ -286,14 +306,22 @@ def _end_line(end: EndFacts, unit: str) -> str:
 def _method_lines(method: Method) -> list[str]:
     density = None if method.adaptive else method.density  # the plan chooses it
     share = f" ({float(f'{100 * density:.2g}'):g} % of the values)" if density else ""
-    lines = [
-        f"optimizer {method.optimizer}, codec {method.codec}{share}, merge {method.merge_rule}"
-    ]
+    head = f"strategy {method.strategy}, optimizer {method.optimizer}"
+    merge = f"codec {method.codec}{share}, merge {method.merge_rule}"
+    if mixing := method.mixing:
+        lines = [
+            head,
+            f"nodes mix parameters with partners ({mixing.topology}), codec {mixing.codec}",
+            *([f"and wait for outer gradients: {merge}"] if mixing.has_outer_gradients else []),
+            GOSSIP_LACKS,
+        ]
+    else:
+        lines = [f"{head}, {merge}"]
     if method.adaptive:
         lines.append("rounds adapt to the members' links and step times")
     if method.autoscales:
         lines.append("batch, learning rates and outer step follow the size of the swarm")
-    elif method.keep_in_flight:
+    elif method.keep_in_flight and not mixing:
         lines.append(
             f"learners keep {100 * method.keep_in_flight:.0f} % of the work done in flight"
         )

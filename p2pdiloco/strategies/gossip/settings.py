@@ -60,7 +60,7 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
     mixed = frozenset(p for p, part in enumerate(outer_parts(spec)) if part.spans)
     return GossipPlan(
         mix1=mix1[spec.sync.mix],
-        mix2=_blocking_mix(spec),
+        mix2=blocking_mix(spec),
         seed=run_id,
         by_quorum=spec.sync.strategy == "factored",
         mix2_fragments=mixed,
@@ -71,7 +71,7 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
 def mix_sizes(spec: RunSpec) -> MixSizes:
     sync, size = spec.sync, sum(fragment.size for fragment in fragments_of(spec))
     outer_size = sum(part.layout.size for part in outer_parts(spec))
-    mix2 = _blocking_mix(spec)
+    mix2 = blocking_mix(spec)
     return MixSizes(
         mix=sync.mix,
         group_max=GLOBAL_MEMBERS_MAX,
@@ -95,7 +95,8 @@ def last_wire(spec: RunSpec) -> WireFormat:
     return "bf16" if wire == "int8" and spec.model.checkpoint else wire
 
 
-def _blocking_mix(spec: RunSpec) -> Groups | None:
+def blocking_mix(spec: RunSpec) -> Groups | None:
+    """Returns the groups of Mix2, if the run has one."""
     if spec.sync.strategy == "factored":
         return Groups(GLOBAL_MEMBERS_MAX)
     return Groups(spec.sync.mix_group) if spec.sync.mix == "GlobalM1LocalM2" else None
@@ -122,7 +123,7 @@ def mix_step(spec: RunSpec) -> float:
         return SPARSE_MIX_STEP
     sync = spec.sync
     lags = sync.mix_wire == "sparse" and partners_return(spec)
-    has_unmixed = _blocking_mix(spec) is None or sync.mix2_tensors != "all"
+    has_unmixed = blocking_mix(spec) is None or sync.mix2_tensors != "all"
     return SPARSE_MIX_STEP if lags or (sync.wire == "sparse" and has_unmixed) else 1.0
 
 
@@ -148,7 +149,7 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
     partners = PARTNERS[spec.sync.mix]
     swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
     remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
-    error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and _blocking_mix(spec) else 0
+    error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and blocking_mix(spec) else 0
     last = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0
     kept = max(last, remembered * REMEMBERED_BYTES_PER_PARAMETER)  # the last mix forgets partners
     return error + swaps * SWAP_BYTES_PER_PARAMETER + kept
