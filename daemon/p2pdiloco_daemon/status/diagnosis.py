@@ -28,6 +28,7 @@ UNLEARNT_STEPS = 5
 """After so many rl steps in a row without a gradient, the owner is told."""
 
 _DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
+_SCRIPT_HANGS = "If it hangs, restart it yourself: the node never ends a script."
 _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
 
 
@@ -224,7 +225,7 @@ def _learner_stuck(facts: Facts) -> Finding | None:
         Cause.LEARNER_STUCK,
         f"The learner has taken no step for more than {facts.learner_still_s:.0f} s.",
         "Its process hangs, was stopped, or waits for the machine.",
-        "Check whether this machine is overloaded or swaps. Starting the node again is safe.",
+        "The node restarts one that hangs. Check whether this machine is overloaded or swaps.",
     )
 
 
@@ -374,11 +375,12 @@ def _waiting_for_learner(facts: Facts) -> Finding | None:
             Cause.LEARNER_STARTING,
             f"Waiting for the {'script' if facts.is_script else 'learner'} to start.",
             others,
-            "It loads the model and evaluates it once. With a large model that takes minutes.",
+            _SCRIPT_HANGS if facts.is_script else "A large model takes minutes to load.",
         )
     if facts.learner_still_s is not None and facts.is_script:
         still = f"The script has taken no step for more than {facts.learner_still_s:.0f} s"
-        return Finding.of(Cause.SCRIPT_RESTS, f"{still}, as when it evaluates or sleeps.", others)
+        headline = f"{still}, as when it evaluates or sleeps."
+        return Finding.of(Cause.SCRIPT_RESTS, headline, others, _SCRIPT_HANGS)
     return None
 
 

@@ -1,4 +1,4 @@
-"""A peer's loss, progress and time left, as one line in its terminal or its log."""
+"""A peer's problems, and one line with its loss and progress, in its terminal or its log."""
 
 import asyncio
 import logging
@@ -9,7 +9,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
 from p2pdiloco_daemon.status.view import NodeState, Status
-from p2pdiloco_daemon.system.processes.command import send_event, sends_events
+from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import live_line
 
 LOOK_S = 1.0
@@ -18,9 +18,34 @@ LOG_EVERY_S = 30.0
 LOG_NEWS_S = 5.0
 """A change of what the peer is doing is logged sooner, but no more often than this."""
 
+PROBLEM_LOOKS = 5
+"""A problem is logged once it has lasted so many looks, which spares those of a waking machine."""
+REPEAT_LOOKS = 300
+"""One that comes back within so many looks counts as the same."""
+
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 
 logger = logging.getLogger(__name__)
+
+
+class ProblemLog:
+    """Logs each problem of the page once, as a warning, which also reaches a supervisor."""
+
+    def __init__(self) -> None:
+        self._num_looks = 0
+        self._ages: dict[Cause, int] = {}
+        self._known_until: dict[Cause, int] = {}
+
+    def look(self, status: Status) -> None:
+        self._num_looks += 1
+        self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
+        for each in status.findings:
+            needs_user = each.cause.is_problem or each.cause is Cause.SCRIPT_RESTS
+            if needs_user and self._ages[each.cause] >= PROBLEM_LOOKS:
+                if self._num_looks > self._known_until.get(each.cause, 0):
+                    words = filter(None, (each.headline, each.detail, each.advice))
+                    logger.warning("%s", printable(" ".join(words)))
+                self._known_until[each.cause] = self._num_looks + REPEAT_LOOKS
 
 
 async def show_progress(
@@ -28,12 +53,12 @@ async def show_progress(
 ) -> None:
     """Keeps the line current on a terminal, and elsewhere logs it now and then. `own_loss` is that
     of a node that trains beside a first peer."""
-    now = asyncio.get_running_loop().time
+    now, problems = asyncio.get_running_loop().time, ProblemLog()
     logged, logged_at, logged_activity = "", now(), None
     with live_line() as show:
         while True:
             await asyncio.sleep(LOOK_S)
-            status = read_status()
+            problems.look(status := read_status())
             line = line_of(status, own_loss())
             activity = [each.cause for each in status.findings], _is_at_work(status)
             pause_s = LOG_EVERY_S if activity == logged_activity else LOG_NEWS_S
@@ -43,11 +68,13 @@ async def show_progress(
 
 
 async def send_losses(read_status: Callable[[], Status]) -> None:
-    """Tells the loss to a supervisor that has asked for events, for a line of its own."""
-    sent = ""
-    while sends_events():
+    """Tells a supervisor the problems, and the loss for a line of its own."""
+    sent, problems = "", ProblemLog()
+    while True:
         await asyncio.sleep(LOOK_S)
-        if sent != (sent := ", ".join(losses_of(read_status()))):
+        problems.look(status := read_status())
+        labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
+        if sent != (sent := ", ".join([*labels, *losses_of(status)])):
             send_event("loss", sent)
 
 

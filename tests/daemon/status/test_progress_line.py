@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.findings import Cause, Finding
-from p2pdiloco_daemon.status.progress_line import line_of, show_progress
+from p2pdiloco_daemon.status.progress_line import line_of, send_losses, show_progress
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_view import status
 
@@ -75,7 +75,11 @@ def test_without_training_it_is_the_sentence_and_at_the_end_nothing() -> None:
     assert line_of(member(state=view.NodeState.FINISHED)) == ""
 
 
-def logged(caplog: pytest.LogCaptureFixture, at: Callable[[int], view.Status]) -> list[str]:
+def logged(
+    caplog: pytest.LogCaptureFixture,
+    at: Callable[[int], view.Status],
+    tell: Callable = show_progress,
+) -> list[str]:
     """The log of 100 s, in which the status is a function of the second."""
 
     async def main() -> None:
@@ -83,7 +87,7 @@ def logged(caplog: pytest.LogCaptureFixture, at: Callable[[int], view.Status]) -
         started = now()
         with suppress(TimeoutError):
             async with asyncio.timeout(100):
-                await show_progress(lambda: at(round(now() - started)))
+                await tell(lambda: at(round(now() - started)))
 
     with caplog.at_level(logging.INFO):
         run_virtual(main())
@@ -97,3 +101,14 @@ def test_a_log_gets_news_soon_and_figures_twice_a_minute(caplog: pytest.LogCaptu
 
 def test_a_log_gets_no_line_twice(caplog: pytest.LogCaptureFixture) -> None:
     assert logged(caplog, lambda _: waiting()) == ["Waiting for bob."]
+
+
+@pytest.mark.parametrize("tell", [show_progress, send_losses])
+@pytest.mark.parametrize("cause", [*(c for c in Cause if c.is_problem), Cause.SCRIPT_RESTS])
+def test_each_problem_of_the_page_is_one_warning(
+    caplog: pytest.LogCaptureFixture, cause: Cause, tell: Callable
+) -> None:
+    troubled = member(findings=[Finding.of(cause, "What.", "Why\x1b.", "Do this.")])
+    logged(caplog, lambda s: troubled if s % 20 < 10 else member(), tell)
+    warnings = [each.message for each in caplog.records if each.levelno == logging.WARNING]
+    assert warnings == ["What. Why . Do this."]
