@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,18 +14,23 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
-from p2pdiloco_daemon.learner.deadline import ScoreDeadline
+from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.lending import BEAT_S, READY, SOCKET_OWNER, Request
+from p2pdiloco_daemon.learner.lending import BEAT_S, FAILING, READY, SOCKET_OWNER, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 RETURN_S = 30.0
 """A node that has gone is expected back for this long, since a killed one is restarted."""
-FIRST_DEADLINE_S = 3600.0
-"""The first score's timeout, enough for billions of parameters on one busy core."""
 LOOK_S = 1.0
+SILENT_LOOKS_MAX = 30
+"""A node without a beat in so many looks hangs. They are counted, so that a machine may sleep."""
+FINAL_RETRIES = 2
+"""Enough for the final score to reach the child, if the learner hangs each time."""
+REST_S = 600.0
+"""After two children have hung, scores fail at once for this long, so that the run can end."""
+
+logger = logging.getLogger(__name__)
 
 
 class Presence(Enum):
@@ -33,6 +39,11 @@ class Presence(Enum):
     ABSENT = None
     EXPECTED = "Scores wait for this machine's learner."
     READY = "This machine's learner scores between its steps."
+    FAILING = "This machine's learner does not respond, so the first peer scores by itself."
+
+
+_PRESENCE_BY_BEAT = {READY: Presence.READY, FAILING: Presence.FAILING}
+_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
 
 
 class OwnLearner:
@@ -44,7 +55,7 @@ class OwnLearner:
         self.presence = Presence.ABSENT
         self._spec, self._directory, self._threads = spec, directory, threads
         self._node_directory = node_directory
-        self._deadline = ScoreDeadline(FIRST_DEADLINE_S)
+        self._rests_until = 0.0
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
         """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
@@ -54,39 +65,69 @@ class OwnLearner:
             self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
             if not concluded.is_set():
                 with suppress(OSError), await asyncio.to_thread(self._call, Request.WATCH) as node:
-                    while not concluded.is_set() and (beats := await loop.sock_recv(node, 4096)):
-                        self.presence = Presence.READY if beats[-1:] == READY else Presence.EXPECTED
+                    try:
+                        await self._follow_beats(node, concluded)
+                    finally:
                         expected_until = loop.time() + RETURN_S
             if self.presence is Presence.READY:
                 self.presence = Presence.EXPECTED
             await asyncio.sleep(LOOK_S)
 
+    async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
+        num_silent = 0
+        while not concluded.is_set():
+            try:
+                async with asyncio.timeout(LOOK_S):
+                    beats = await asyncio.get_running_loop().sock_recv(node, 4096)
+                num_silent = 0
+            except TimeoutError:
+                beats, num_silent = FAILING, num_silent + 1
+                if num_silent < SILENT_LOOKS_MAX:
+                    continue
+            if not beats:
+                return
+            presence = _PRESENCE_BY_BEAT.get(beats[-1:], Presence.EXPECTED)
+            if presence is Presence.FAILING and presence is not self.presence:
+                logger.warning("%s", presence.value)
+            self.presence = presence
+
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Scores like `scoring.examine`. The final score is retried if the node has come or
+        """Scores like `scoring.examine`. The final score is retried if the learner has come or
         gone."""
-        async with self._deadline.applied():
-            if wanted.samples:
-                with suppress(ConnectionError):
-                    return await self._examine(anchors, wanted)
-                await asyncio.sleep(2 * BEAT_S)
-            return await self._examine(anchors, wanted)
+        for _ in range(FINAL_RETRIES if wanted.samples else 0):
+            with suppress(ConnectionError):
+                return await self._examine(anchors, wanted)
+            await asyncio.sleep(2 * BEAT_S)
+        return await self._examine(anchors, wanted)
 
     async def _examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
             await asyncio.sleep(LOOK_S)
-        if self.presence is Presence.READY:
-            return await self._in_learner(anchors, wanted)
-        child = asyncio.create_task(
-            scoring.examine(self._spec, self._directory, anchors, wanted, self._threads)
-        )
+        in_child = self.presence in _WITHOUT_LEARNER
+        score = self._in_child if in_child else self._in_learner
+        work = asyncio.create_task(score(anchors, wanted))
         try:
-            while self.presence is Presence.ABSENT:
-                if (await asyncio.wait((child,), timeout=BEAT_S))[0]:
-                    return child.result()
+            while in_child == (self.presence in _WITHOUT_LEARNER):
+                if (await asyncio.wait((work,), timeout=BEAT_S))[0]:
+                    return work.result()
         finally:
-            if child.cancel():
-                await asyncio.wait((child,))
-        raise ConnectionError("this machine's node has started, and needs the memory")
+            if work.cancel():
+                await asyncio.wait((work,))
+        what = "has started, and needs the memory" if in_child else "does not respond"
+        raise ConnectionError(f"this machine's node {what}")
+
+    async def _in_child(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        """Scores in a child, and in a second one with twice the time if that hangs."""
+        now = asyncio.get_running_loop().time
+        if now() >= self._rests_until:
+            for patience in (1, 2):
+                with suppress(ScorerHangs):  # which the log has, with its stack
+                    return await scoring.examine(
+                        self._spec, self._directory, anchors, wanted, self._threads, patience
+                    )
+            self._rests_until = now() + REST_S
+            logger.warning("for %.0f s nothing is scored, and lone work is not checked", REST_S)
+        raise ScorerHangs("the scoring process has hung twice")
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         found = Findings((await self._ask(Request.SCORE, anchors)).measured if anchors else None)

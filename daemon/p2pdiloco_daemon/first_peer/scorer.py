@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
+from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.messages import Measured
 
 Examine = Callable[[Sequence[Vector], ScoreOptions], Coroutine[None, None, Findings]]
@@ -23,7 +23,7 @@ class Scorer:
         """Scores the anchors at once if there is room, for a check of lone work."""
         try:
             return (await self.examine(anchors, ScoreOptions(is_urgent=True))).merged
-        except NotEnoughMemory:
+        except (NotEnoughMemory, ScorerHangs):
             return None
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:

@@ -30,12 +30,19 @@ from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
+    ChildHung,
     Timeouts,
     call_in_child,
     serve,
 )
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
+from p2pdiloco_daemon.system.processes.watchdog import (
+    DEADLINE_S,
+    LONG_DEADLINE_S,
+    Activity,
+    Watchdog,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -50,6 +57,10 @@ HELD_OUT_TASKS = 64
 
 class NotEnoughMemory(UserError):
     """This machine has no room for the scorer now."""
+
+
+class ScorerHangs(UserError):
+    """The child has hung before its first score."""
 
 
 class ScoreOptions(NamedTuple):
@@ -107,24 +118,32 @@ async def examine(
     anchors: Sequence[Vector],
     wanted: ScoreOptions,
     threads: int = 1,
+    patience: int = 1,
 ) -> Findings:
     """Scores the anchors, if there are any, and then does what else is wanted. A loss may be NaN.
-    Raises UserError or OSError, unless the child has found something before it failed. The caller
-    sets the deadline."""
-    found: list[Findings] = []
+    Raises UserError or OSError, unless the child has found something before it failed.
+    `patience` is a factor on the watchdog's deadlines."""
+    found, plays = Findings(), spec.traits.rolls_out
+    watchdog = Watchdog(patience * (LONG_DEADLINE_S if plays else DEADLINE_S))
 
     async def keep(findings: Findings) -> None:
-        found.append(findings)
+        nonlocal found
+        found = findings
+        watchdog.progress(Activity.PLAYING if plays else Activity.SCORING)
 
     request = ScoreRequest(directory, wanted, has_anchors=bool(anchors), threads=threads)
     opening = weights_file(directory, anchors, scorer_bytes(spec)) if anchors else nullcontext()
     try:
         async with opening as weights:
-            findings = await call_in_child(SCORE, request, stdin=weights, on_progress=keep)
+            findings = await call_in_child(
+                SCORE, request, stdin=weights, on_progress=keep, watchdog=watchdog
+            )
     except (UserError, ChildFailed) as error:
-        if not found:
-            raise UserError(str(error)) from error
-        return found[-1]._replace(problem=str(error))
+        if not any(found):
+            raise (ScorerHangs if isinstance(error, ChildHung) else UserError)(
+                str(error)
+            ) from error
+        return found._replace(problem=str(error))
     if findings.problem:
         raise NotEnoughMemory(findings.problem)
     return findings
@@ -175,6 +194,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.learner.answers import answers_of
+    from p2pdiloco_daemon.learner.heartbeat import heartbeats
     from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 
     quiet_libraries()
@@ -196,18 +216,21 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
         set_weights(model, task.spec, anchors)
         return _measure(task, model)
 
-    found = Findings()
-    if request.has_anchors:
-        sizes = [fragment.size for fragment in fragments_of(signed.spec)]
-        anchors = mapped_anchors(sys.stdin.fileno(), sizes)
-        report(found := Findings(merged=measure(anchors)))
-    if request.wanted.base:
-        report(found := found._replace(base=measure(base_anchors(request.directory, signed.spec))))
-    if request.wanted.samples and model is not None:
-        set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
-        before = answers_of(task, model)
-        set_weights(model, task.spec, anchors)
-        found = found._replace(samples=samples_of(before, answers_of(task, model)))
+    report(found := Findings())
+    with heartbeats(lambda: report(found)):
+        if request.has_anchors:
+            sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+            anchors = mapped_anchors(sys.stdin.fileno(), sizes)
+            report(found := Findings(merged=measure(anchors)))
+        if request.wanted.base:
+            report(
+                found := found._replace(base=measure(base_anchors(request.directory, signed.spec)))
+            )
+        if request.wanted.samples and model is not None:
+            set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
+            before = answers_of(task, model)
+            set_weights(model, task.spec, anchors)
+            found = found._replace(samples=samples_of(before, answers_of(task, model)))
     return found
 
 

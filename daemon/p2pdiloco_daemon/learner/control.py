@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import get_args
 
 from p2pdiloco.protocol.spans import joined, packed, unpacked
-from p2pdiloco_daemon.learner.messages import Command, Message, Routed, StepsDone
+from p2pdiloco_daemon.learner.messages import Alive, Command, Message, Routed, StepsDone
 from p2pdiloco_daemon.learner.stopwatch import Clock
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 
@@ -55,6 +55,9 @@ class LearnerSocket:
         match message, self._waiting[-1] if self._waiting else None:
             case Routed(), _ if self._unsent:
                 pass  # the daemon is not reading, and a newer one follows
+            case Alive(), Alive():
+                self._waiting[-1] = message
+                self._flush()
             case StepsDone(), StepsDone() as earlier:
                 self._waiting[-1] = _sum(earlier, message)
             case StepsDone(), _:

@@ -1,7 +1,7 @@
 """The daemon's handle on its learner process.
 
-It starts the process, restarts it when it dies, turns its messages into events and moves fragments
-through shared memory. After each `Ready` the daemon installs every fragment.
+It starts the process, restarts it when it dies or hangs, turns its messages into events and moves
+fragments through shared memory. After each `Ready` the daemon installs every fragment.
 The process exits whenever the daemon does (see `learner.process`).
 """
 
@@ -23,11 +23,11 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.deadline import ScoreDeadline
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import (
     UNLIMITED,
     UNREQUESTED,
+    Alive,
     BatchesSeen,
     Blend,
     Blended,
@@ -72,8 +72,10 @@ from p2pdiloco_daemon.system.processes.child import Child, Connection
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
+from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, LONG_DEADLINE_S, Activity
 
 __all__ = [
+    "Alive",
     "BatchesSeen",
     "Blended",
     "CheckpointFailed",
@@ -103,6 +105,10 @@ __all__ = [
 
 STOP_ASKED_S = 3.5
 """The time allowed for the current step and the inner checkpoint, before SIGTERM."""
+
+FAILING_HANGS, FAILING_DEATHS = 2, 6
+"""A first peer does not wait for a learner that has failed so often since it last trained and
+scored. A few deaths are normal while it looks for a fit."""
 
 LOOP_COPY_BYTES_MAX = 4 << 20
 """Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
@@ -171,6 +177,7 @@ LearnerEvent = (
     | Fitted
     | Remarked
     | Routed
+    | Alive
     | Idle
     | ShareProcessed
     | Saving
@@ -239,7 +246,9 @@ class Learner(Supervisor[Command, Message]):
     def __init__(
         self, options: LearnerOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        super().__init__(options.threads, memory_fd, options.forkserver)
+        is_uneven = options.preferences.compiles or options.spec.traits.rolls_out
+        deadline_s = LONG_DEADLINE_S if is_uneven else DEADLINE_S
+        super().__init__(options.threads, memory_fd, options.forkserver, deadline_s)
         self._options = options
         self._on_event = on_event
         self._executor = executor
@@ -259,7 +268,7 @@ class Learner(Supervisor[Command, Message]):
         """Fragments whose `incoming` vector the process has read."""
         self._to_score: deque[_Scoring] = deque()
         """Once the first one is sent, it stays until the process has answered."""
-        self.score_deadline = ScoreDeadline()
+        self._num_hangs = self._num_deaths = 0
         self._score_precision = "float32"
         self._num_oom_kills = 0
         self._system_oom_kills = 0
@@ -268,6 +277,11 @@ class Learner(Supervisor[Command, Message]):
     @property
     def is_up(self) -> bool:
         return self._ready_child() is not None
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether restarts have not helped."""
+        return self._num_hangs >= FAILING_HANGS or self._num_deaths >= FAILING_DEATHS
 
     def install(self, fragment: int, version: int, values: Vector) -> bool:
         """Has the learner overwrite a fragment at its next step boundary; answered by `Installed`.
@@ -406,8 +420,7 @@ class Learner(Supervisor[Command, Message]):
         answer = asyncio.get_running_loop().create_future()
         self._to_score.append(scoring := _Scoring(anchors, ScoreIncoming(wants_answers), answer))
         self._installable.set()
-        async with self.score_deadline.applied():
-            scored = await scoring.answer
+        scored = await scoring.answer  # the watchdog ends a learner that gives none
         if not (scored and scored.was_scored):
             lack = "gave no answers" if wants_answers else "gave no score"
             raise P2PDilocoError(f"the learner {lack if scored else 'died'}")
@@ -452,6 +465,9 @@ class Learner(Supervisor[Command, Message]):
         return child.describe_exit()
 
     def _report_crash(self, reason: str, restart_in_s: float) -> None:
+        self._num_deaths += 1
+        if self._hung_in:
+            self._num_hangs += FAILING_HANGS if self._hung_in is Activity.LOADING else 1
         self._on_event(Died(reason, restart_in_s))
 
     def _on_exit(self, reason: str) -> None:
@@ -509,12 +525,12 @@ class Learner(Supervisor[Command, Message]):
         self._on_event(message)
 
     def _note(self, message: Message) -> None:
-        """Updates the score's deadline and precision. Only an adapter's base has under 32 bits."""
+        """Updates its health and the scores' precision. Only an adapter's base is narrow."""
         match message:
-            case StepsDone():
-                self.score_deadline.measured(message.step_s / max(1, message.steps))
-            case Evaluated():
-                self.score_deadline.measured(message.seconds)
+            case Alive():
+                self._watchdog.progress(Activity.__members__.get(message.activity))
+            case Evaluated() if message.step:
+                self._num_hangs = self._num_deaths = 0
             case Fitted() if self._options.spec.adapter:
                 self._score_precision = message.precision
 

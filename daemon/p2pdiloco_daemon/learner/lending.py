@@ -23,15 +23,17 @@ from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 SOCKET_OWNER = "scores"
-READY, STARTING = b"1", b"0"
+READY, STARTING, FAILING = b"1", b"0", b"2"
 BEAT_S = 0.5
+UNUSED_S = 600.0
+"""A finished node waits this long for the first peer's next request."""
 REQUEST_S = 5.0
 """The timeout for a caller's request, which it sends at once."""
 
 
 class Request(bytes, Enum):
     WATCH = b"w"
-    """Answered by `READY` or `STARTING` in every beat, until the caller hangs up."""
+    """Answered by `READY`, `STARTING` or `FAILING` in every beat, until the caller hangs up."""
     SCORE = b"s"
     """Answered by `IncomingScored` or `Refused`, like `ANSWERS`."""
     ANSWERS = b"a"
@@ -41,6 +43,14 @@ class Lender:
     def __init__(self) -> None:
         self.learner: Learner | None = None
         self.callers: set[asyncio.Task[None]] = set()
+        self._num_scoring = 0
+
+    async def until_released(self) -> None:
+        """Waits until the first peer has hung up, or has long asked for nothing."""
+        unused_s = 0.0
+        while self.callers and unused_s < UNUSED_S:
+            await asyncio.wait(self.callers, timeout=BEAT_S)
+            unused_s = 0.0 if self._num_scoring else unused_s + BEAT_S
 
     async def run(self, listener: socket.socket) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -58,10 +68,16 @@ class Lender:
             for fd in fds:
                 await send(connection, await self._reply(request, fd))
             while request == Request.WATCH:
-                await send(connection, READY if self.learner and self.learner.is_up else STARTING)
+                await send(connection, self._health())
                 await asyncio.sleep(BEAT_S)
 
+    def _health(self) -> bytes:
+        if self.learner and self.learner.is_failing:
+            return FAILING
+        return READY if self.learner and self.learner.is_up else STARTING
+
     async def _reply(self, request: bytes, fd: int) -> bytes:
+        self._num_scoring += 1
         try:
             if self.learner is None:
                 raise P2PDilocoError("the learner is not running")
@@ -70,6 +86,7 @@ class Lender:
         except (P2PDilocoError, ValueError) as error:
             return pack(Refused(str(error)))
         finally:
+            self._num_scoring -= 1
             os.close(fd)
 
 

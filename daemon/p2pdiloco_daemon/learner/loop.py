@@ -24,6 +24,7 @@ from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, seconds_to_earn
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
+from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S, Activity
 
 CHECKPOINT_PERIOD_S = 60.0
 """The shortest time between two inner checkpoints. The `write_budget` may lengthen it."""
@@ -71,7 +72,8 @@ class LearnerProcess:
         self._shares = shares
         """The episodes that the trainer learns from, in an rl run."""
         self._share_pieces = bytearray()
-        self._is_idle = False
+        self._is_idle = self._has_stepped = False
+        self._activity = Activity.LOADING
         self._after_step, self._configure = after_step, configure
         self._evaluation_wanted = evaluates_first
         self._incoming_model: messages.ScoreIncoming | None = None
@@ -91,8 +93,7 @@ class LearnerProcess:
             stepped = False
             while not self._server.is_stopping:
                 if not stepped:
-                    self._report_idle()
-                    self._control.wait()
+                    self._wait()
                 with self._stalls.running():
                     self._between_steps()
                     if stepped:
@@ -107,6 +108,16 @@ class LearnerProcess:
             if self._server.has_model:
                 self._save()
             self._control.drain()
+
+    def _wait(self) -> None:
+        self._report_idle()
+        self._announce(Activity.WAITING, again=True)
+        self._control.wait(HEARTBEAT_S)
+
+    def _announce(self, activity: Activity, again: bool = False) -> None:
+        if again or activity is not self._activity:
+            self._activity = activity
+            self._control.post(messages.Alive(activity.name))
 
     def _may_step(self) -> bool:
         return self._is_free() and (self._shares is None or self._shares.has_part)
@@ -125,6 +136,7 @@ class LearnerProcess:
         self._server.answer()
         if self._may_step() and self._clock() >= self._next_checkpoint:
             self._control.post(messages.Saving(True))
+            self._announce(Activity.SAVING)
             self._save()
             self._control.post(messages.Saving(False))
 
@@ -173,6 +185,7 @@ class LearnerProcess:
         if self._incoming_model is None or self._server.is_stopping:
             return
         wants_answers, self._incoming_model = self._incoming_model.wants_answers, None
+        self._announce(Activity.SCORING)
         scored = messages.IncomingScored(math.nan, was_scored=False)
         self._server.swap_with_incoming()
         if not wants_answers and (score := self._evaluator.score()):
@@ -194,6 +207,7 @@ class LearnerProcess:
         return self._may_step() and is_stale and now >= self._next_evaluation
 
     def _evaluate(self) -> None:
+        self._announce(Activity.SCORING)
         started = self._clock()
         score, predictions = self._evaluator.score(), self._evaluator.predictions()
         ended = self._clock()
@@ -215,7 +229,8 @@ class LearnerProcess:
             )
 
     def _step(self) -> None:
-        self._is_idle = False
+        self._announce(Activity.TRAINING if self._has_stepped else Activity.FIRST_STEP)
+        self._is_idle, self._has_stepped = False, True
         with self._steps.running():
             result = self._trainer.step()
         self._server.tokens_trained += result.tokens

@@ -419,6 +419,14 @@ class Routed:
 
 
 @dataclass(frozen=True, slots=True)
+class Alive:
+    """Tells the watchdog of a new activity, or that a wait or a score goes on."""
+
+    activity: str
+    """The name of a `watchdog.Activity`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Idle:
     """The learner of an rl run is out of episodes. It is not sent again before the next step."""
 
@@ -485,6 +493,7 @@ Message = (
     | Fitted
     | Remarked
     | Routed
+    | Alive
     | Idle
     | ShareProcessed
     | Saving

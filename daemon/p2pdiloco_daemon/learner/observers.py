@@ -17,6 +17,8 @@ from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.answers import answers_of
 from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.heartbeat import heartbeats
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 
 ROUTING_STEPS = 20
 """The load of the experts is counted over so many steps, so that few are idle by chance. The first
@@ -32,6 +34,7 @@ class TaskEvaluator:
     _control: LearnerSocket
     _task: Task
     _model: torch.nn.Module
+    _rank: int = 0
 
     def score(self) -> Score | None:
         return self._if_it_fits("held-out score", self._task.score)
@@ -44,9 +47,14 @@ class TaskEvaluator:
             return b""
         return self._if_it_fits("comparison of predictions", self._task.predictions) or b""
 
+    def _beat(self) -> None:
+        if self._rank == 0:
+            self._control.post(messages.Alive(Activity.SCORING.name))
+
     def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
         try:
-            return evaluate(self._model)
+            with heartbeats(self._beat):
+                return evaluate(self._model)
         except (MemoryError, RuntimeError) as error:
             if not is_survivable(error, self._model):
                 raise

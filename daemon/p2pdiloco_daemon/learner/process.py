@@ -44,6 +44,7 @@ from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
@@ -127,7 +128,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         fit, why_fit = choose_fit(spec, own)
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
-        return local, Group(trainer, TaskEvaluator(control, task, trainer.model))
+        return local, Group(trainer, TaskEvaluator(control, task, trainer.model, rank))
 
     @_as_memory_error()
     def serve(rank: int) -> None:
@@ -212,6 +213,7 @@ def _describe_devices(start: Start) -> str:
 
 
 if __name__ == "__main__":
+    enable_stack_dumps()
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
     except (P2PDilocoError, MemoryError) as error:

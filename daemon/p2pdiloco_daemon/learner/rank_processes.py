@@ -26,6 +26,7 @@ from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
@@ -157,6 +158,7 @@ def _fork(name: str, run: Callable[[], None]) -> _Rank:
     parent = os.getpid()
     read_end, write_end = os.pipe()
     if (pid := os.fork()) == 0:
+        enable_stack_dumps(os.dup(2))  # straight to the daemon, since rank 0 may hang too
         os.dup2(write_end, 2)
         run_and_exit(partial(_run_rank, name, parent, run))
     os.close(write_end)

@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 STILL_S = 60.0
 STILL_STEPS = 20
-"""A learner is stuck after both limits, which far exceed any evaluation or checkpoint."""
+"""A learner is stuck after both limits. The watchdog, which restarts it, has its own."""
 SHARES_KEPT = 32
 """The newest results that are kept, for the first peer to fetch after one or several merges."""
 REWARD = "reward/training"
@@ -98,7 +98,7 @@ class LearnerReport(view.Learner):
     saving: bool = False
     """Whether its process is writing the inner checkpoint."""
     stepped_at: float | None = None
-    """When its process last took a step; None before the first."""
+    """When its process last took a step, or said that it waits or scores."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
     death: str | None = None
@@ -121,6 +121,8 @@ class LearnerReport(view.Learner):
                 self.device, self.num_parameters = event.device, event.num_parameters
             case learners.StepsDone():
                 self._take_steps(event, now)
+            case learners.Alive():
+                self.stepped_at = now
             case learners.Idle():
                 self.state, self.death = view.LearnerState.IDLE, None
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:

@@ -294,7 +294,7 @@ async def _until_finished(context: NodeContext, run: RunContext, learner: Learne
     async def stop_when_free() -> None:
         if context.lender and context.lender.callers:
             run.shell.tell("this node stays until it has scored the final model for the first peer")
-            await asyncio.wait(context.lender.callers, timeout=learner.score_deadline.seconds)
+            await context.lender.until_released()
         context.stop.set()
 
     stays = context.options.stays or context.options.attaches  # a script takes the final model

@@ -51,7 +51,7 @@ class Machine:
     @asynccontextmanager
     async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
         async with lending.lending(self.directory) as lender:
-            lender.learner = Stub(is_up=is_up, sizes=(3, 2), examine=self.learner)
+            lender.learner = Stub(is_up=is_up, is_failing=False, sizes=(3, 2), examine=self.learner)
             wanted = Presence.READY if is_up else Presence.EXPECTED
             await until(lambda: lender.callers and self.own.presence is wanted)
             yield lender
@@ -153,3 +153,35 @@ def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
             assert (await machine.own.examine(MODEL, ScoreOptions())).merged.loss == 2
 
     play(scene)
+
+
+@pytest.mark.parametrize("what", ["learner", "node"])
+def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: str) -> None:
+    async def scene(machine: Machine) -> None:
+        async def hang(*_: object) -> None:
+            lender.learner.is_failing = True
+            if what == "node":
+                lender._health = lambda: b""
+            await asyncio.Event().wait()
+
+        async with machine.node() as lender:
+            lender.learner.examine = hang
+            assert await machine.own.examine(MODEL, ScoreOptions(samples=True)) == BY_CHILD
+
+    play(scene)
+
+
+def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang(*arguments: object) -> None:
+        patiences.append(arguments[-1])
+        raise scoring.ScorerHangs("hung")
+
+    async def scene(machine: Machine) -> None:
+        for _ in range(3):
+            with pytest.raises(scoring.ScorerHangs, match="hung twice"):
+                await machine.own.examine(MODEL, ScoreOptions(samples=True))
+
+    patiences: list[object] = []
+    monkeypatch.setattr(scoring, "examine", hang)
+    play(scene)
+    assert patiences == [1, 2]

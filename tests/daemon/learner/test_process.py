@@ -168,7 +168,7 @@ class Scene:
         self._script = script
         self._speak(0)
         self._process.run()
-        return self._all_heard()
+        return self._answers(self._all_heard())
 
     def run_until(
         self, kind: type[Message], script: Mapping[int, Sequence[Command]]
@@ -183,7 +183,11 @@ class Scene:
                 heard += self._reader.feed(self.daemon.recv(1 << 16))
             self.daemon.sendall(pack(Stop()))
             running.result()
-        return heard + self._all_heard()
+        return self._answers(heard + self._all_heard())
+
+    def _answers(self, heard: list[Message]) -> list[Message]:
+        self.activities = [each.activity for each in heard if isinstance(each, messages.Alive)]
+        return [each for each in heard if not isinstance(each, messages.Alive)]
 
     def _all_heard(self) -> list[Message]:
         self._child.close()
@@ -425,8 +429,8 @@ def test_quick_steps_are_reported_together_and_before_any_answer() -> None:
     scene = Scene(look_s=0.001)
     heard = scene.run({0: BOTH, 20: [Install(0, 1, 2)], 30: [Stop()]})
     scene.close()
-    assert [type(message) for message in heard[2:]] == [StepsDone, Installed, StepsDone]
-    assert [message.steps for message in heard[2:] if isinstance(message, StepsDone)] == [20, 10]
+    assert [type(message) for message in heard[2:]] == [StepsDone, StepsDone, Installed, StepsDone]
+    assert [each.steps for each in heard[2:] if isinstance(each, StepsDone)] == [1, 19, 10]
 
 
 def test_a_daemon_that_does_not_read_costs_no_step_and_loses_no_count(scene: Scene) -> None:
@@ -557,3 +561,22 @@ def test_an_announced_install_that_never_comes_does_not_stop_training(scene: Sce
     scene.clock.look_s = 1.99
     scene.run({0: BOTH, 1: [messages.ExpectInstall(0)], 3: [Stop()]})
     assert scene.trainer.num_steps == 3
+
+
+def test_the_watchdog_hears_of_each_change_of_activity(scene: Scene) -> None:
+    scene.run({0: BOTH, 3: [Evaluate()], 6: [Stop()]})
+    assert scene.activities == ["WAITING", "FIRST_STEP", "TRAINING", "SCORING", "TRAINING"]
+
+
+@pytest.mark.parametrize("commands", [[], [SetPaused(True), *BOTH], [messages.Limit(0), *BOTH]])
+def test_a_waiting_learner_keeps_reporting(
+    scene: Scene, commands: list[Command], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait(_: LearnerSocket, timeout_s: float) -> None:
+        timeouts_s.append(timeout_s)
+        scene._speak(len(timeouts_s))
+
+    timeouts_s: list[float] = []
+    monkeypatch.setattr(LearnerSocket, "wait", wait)
+    scene.run({0: commands, 4: [Stop()]})
+    assert scene.activities.count("WAITING") == 4 and max(timeouts_s) <= 5

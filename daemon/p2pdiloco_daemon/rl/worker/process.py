@@ -65,6 +65,7 @@ from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 LOAD_PERIOD_S = 0.2
 SPEEDS_PERIOD_S = 1.0
@@ -429,6 +430,7 @@ def _plan(start: Start, spec: RunSpec, wanted: Preferences) -> WorkerPlan:
 
 
 if __name__ == "__main__":
+    enable_stack_dumps()
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
     except P2PDilocoError as error:

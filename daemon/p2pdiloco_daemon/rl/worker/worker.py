@@ -43,6 +43,7 @@ from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
+from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S, Activity
 
 WAITING_MAX = 32
 """Completions that may queue behind the running ones. More are refused as busy."""
@@ -55,13 +56,6 @@ POLL_S = 0.5
 """The interval between checks for a newer policy."""
 RL_POLL_S = 0.1
 """An rl run generates nothing until the newest policy is installed, so it checks more often."""
-
-HUNG_S = 300.0
-"""A process that has work and sends nothing for this long is hung. It sends after each step, check
-and policy update, but on a busy machine a float64 replay or a large model's first calibration takes
-minutes, and killing it then would repeat forever."""
-HUNG_POLLS = 30
-"""The number of watchdog polls within `HUNG_S`."""
 
 STOP_ASKED_S = 1.0
 """The time allowed for the current step before SIGTERM."""
@@ -148,7 +142,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def __init__(
         self, options: RolloutOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        Supervisor.__init__(self, options.threads, memory_fd, options.forkserver)
+        Supervisor.__init__(self, options.threads, memory_fd, options.forkserver, LONG_DEADLINE_S)
         LocalWorker.__init__(self)
         self.chats: bool | None = None
         """Whether the model has a chat template; None until the process is ready."""
@@ -161,8 +155,6 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         """The last installed policy, kept across restarts."""
         self._installed: asyncio.Queue[Installed] = asyncio.Queue()
         self._is_installing = False
-        self._got_message = False
-        """Reset by each poll of `_watchdog`."""
         self._rests_until = 0.0
 
     def rest(self, reason: str, seconds: float) -> None:
@@ -218,7 +210,6 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._answers.clear()
 
     async def _deliver(self, child: Child[Command], message: Message) -> None:
-        self._got_message = True
         match message:
             case Progressed():
                 if answer := self._answers.get(message.id):
@@ -227,6 +218,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 if answer := self._answers.pop(message.id, None):
                     answer.put_nowait(message)
             case Installed():
+                self._watchdog.progress(Activity.GENERATING)
                 self._installed.put_nowait(message)
             case Noted() if message.text:
                 logger.warning("%s", message.text)
@@ -238,29 +230,11 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._on_message(message)
         self._on_event(message)
 
+    def _has_work(self) -> bool:
+        is_loading = self._child and not self._child.is_ready
+        return bool(is_loading or self._answers or self._waiting or self._is_installing)
+
     async def _run_alongside(self, child: Child[Command]) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._renew_policy(child), name=f"{self.name}: policies")
-            tasks.create_task(self._watchdog(child), name=f"{self.name}: watchdog")
-
-    async def _watchdog(self, child: Child[Command]) -> None:
-        """Kills the process after `HUNG_POLLS` polls at which it had work and was silent.
-
-        Withdrawn work does not reset the count, because callers time out sooner. Counting polls
-        instead of seconds keeps a suspended daemon from blaming the process.
-        """
-        num_silent = 0
-        while num_silent < HUNG_POLLS:
-            self._got_message = False
-            await asyncio.sleep(HUNG_S / HUNG_POLLS)
-            if self._got_message:
-                num_silent = 0
-            elif self._answers or self._waiting or self._is_installing:
-                num_silent += 1
-        reason = f"{self.name} hung: it had work and said nothing for {HUNG_S:.0f} s"
-        self._give_up(child, f"{reason}, so its node killed it")
-
-    async def _renew_policy(self, child: Child[Command]) -> None:
         """Installs the newest policy, at a limited rate."""
         self._installed, self._is_installing = asyncio.Queue(), False
         served: Policy | None = None

@@ -2,5 +2,5 @@
 
 `child.py` starts a process, from the `forkserver.py` where it can, and speaks with it over a
 `channel.py`. On top of that, `call.py` calls one function in a child, and `supervisor.py` keeps a
-child running.
+child running. Both have `watchdog.py` find one that hangs.
 """

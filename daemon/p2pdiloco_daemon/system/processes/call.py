@@ -25,6 +25,8 @@ from p2pdiloco_daemon.system.import_failures import IMPORT_FAILED_CODE, LibraryE
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader, pack
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.system.processes.watchdog import Watchdog
 
 TEXT_CHARACTERS_MAX = 4000
 
@@ -47,7 +49,7 @@ class ChildFunction(Generic[Request, Update, Reply]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeouts:
-    """The limits of a call. Without any, only cancellation ends a child that hangs."""
+    """The limits of a call. Without any, only a watchdog or cancellation ends a hung child."""
 
     total_s: float | None = None
     first_progress_s: float | None = None
@@ -65,6 +67,10 @@ class ChildFailed(P2PDilocoError):
         super().__init__(cause)
         self.exit_code = exit_code
         self.stderr_tail = stderr_tail
+
+
+class ChildHung(ChildFailed):
+    """The watchdog has given up on the child."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +91,10 @@ async def call_in_child(
     forkserver: Forkserver | None = None,
     stdin: IO[bytes] | None = None,
     shares_stderr: bool = False,
+    watchdog: Watchdog | None = None,
 ) -> Reply:
-    """Returns the reply once the child is gone. The child waits while `on_progress` runs.
+    """Returns the reply once the child is gone. The child waits while `on_progress` runs, which
+    should tell the `watchdog`.
 
     Raises UserError for any P2PDilocoError in the child, and ChildFailed for other failures.
     """
@@ -97,7 +105,8 @@ async def call_in_child(
         child.send(_Message("request", _encode(function.request, request, exclude_unset=True)))
         with suppress(ConnectionError):
             async with asyncio.timeout(timeouts.total_s):
-                return await _receive_reply(function, child, timeouts, on_progress)
+                reply = _receive_reply(function, child, timeouts, on_progress)
+                return await (_unless_hung(reply, child, watchdog) if watchdog else reply)
         await child.ends_within(EXIT_S)
     except TimeoutError:
         raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
@@ -118,6 +127,7 @@ def serve(
     work: Callable[[Request, Callable[[Update], None]], Reply],
 ) -> None:
     """Answers one call with `work(request, report_progress)`."""
+    enable_stack_dumps()
     control_fd, stdin_fd = map(int, sys.argv[1:])
     os.dup2(stdin_fd, 0)
     with socket.socket(fileno=control_fd) as control:
@@ -151,6 +161,20 @@ async def _start(
             return await start_child(module, module, 1, file.fileno(), forkserver, shares_stderr)
     except OSError as error:
         raise ChildFailed(f"no process can be started ({error.strerror})") from error
+
+
+async def _unless_hung(reply: Awaitable[T], child: Child[_Message], watchdog: Watchdog) -> T:
+    receiving = asyncio.ensure_future(reply)
+    hang = asyncio.create_task(watchdog.until_hung(child.process.pid), name="watchdog")
+    try:
+        await asyncio.wait((receiving, hang), return_when=asyncio.FIRST_COMPLETED)
+        if receiving.done():
+            return receiving.result()
+    finally:
+        receiving.cancel()
+        hang.cancel()
+    await child.log_stacks(f"the process of {child.name} hangs, and is killed: {hang.result()}")
+    raise ChildHung(f"its process hung: {hang.result()}")
 
 
 async def _receive_reply(

@@ -14,9 +14,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+import psutil
+
 from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
+from p2pdiloco_daemon.system.processes.stacks import DUMP_BYTES_MAX, DUMP_SIGNAL, innermost_frames
+from p2pdiloco_daemon.system.processes.watchdog import process_tree
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -29,6 +34,9 @@ EXIT_S = 10.0
 
 STDERR_TAIL_BYTES = 8192
 """The kept end of stderr; a traceback through torch is about 4 KB."""
+
+DUMP_S, DUMPS_MAX = 0.5, 16
+"""The time that a hung process has to write its stacks, and the most processes that are asked."""
 
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
@@ -65,12 +73,27 @@ class Child(Connection[C]):
     process: asyncio.subprocess.Process | ForkedProcess
     was_killed_here: bool = False
     stderr_tail: bytes = b""
+    _dump: bytes | None = None
+    """Its stderr since it was asked for its stacks."""
 
     async def read_stderr(self) -> None:
         stderr = self.process.stderr
         while stderr and (data := await stderr.read(STDERR_TAIL_BYTES)):
             logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
             self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
+            if self._dump is not None:
+                self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
+
+    async def log_stacks(self, headline: str) -> None:
+        """Logs where the process and its descendants are. Kill it afterwards."""
+        self._dump = b""
+        for process in (await asyncio.to_thread(process_tree, self.process.pid))[:DUMPS_MAX]:
+            with suppress(psutil.Error):
+                process.send_signal(DUMP_SIGNAL)
+                process.resume()
+                await asyncio.sleep(DUMP_S)
+        stacks = innermost_frames(self._dump.decode(errors="replace")) or "It gave no stack."
+        logger.warning("%s\n%s", headline, stacks, extra={WHOLE_WARNING: True})
 
     def describe_exit(self) -> str:
         """Describes how the process ended, with the last lines of its stderr."""

@@ -17,6 +17,8 @@ from typing import Literal, NamedTuple
 from p2pdiloco_daemon.system.output import write_output
 
 EVENTS_FLAG = "--events"
+WHOLE_WARNING = "is_sent_whole"
+"""The attribute of a log record of which a supervisor gets all lines."""
 _RECORD_SEPARATOR = b"\x1e"
 _LINE_BYTES_MAX = 1 << 16
 _EVENT_CHARACTERS_MAX = 5000
@@ -71,7 +73,8 @@ class WarningEvents(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
             with suppress(TypeError, ValueError):  # the log's own handler reports a bad format
-                send_event("warning", record.getMessage().partition("\n")[0])
+                text, is_whole = record.getMessage(), hasattr(record, WHOLE_WARNING)
+                send_event("warning", text if is_whole else text.partition("\n")[0])
 
 
 class SupervisedCommand:

@@ -13,6 +13,7 @@ import signal
 import sys
 
 from p2pdiloco_daemon.system.import_failures import run_child_module
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 _PR_SET_PDEATHSIG = 1
 
@@ -45,6 +46,7 @@ def unbind() -> None:
 def main() -> None:
     parent, module, *arguments = sys.argv[1:]
     if bind_to(int(parent)):
+        enable_stack_dumps()  # an import may hang too
         sys.argv = [module, *arguments]
         run_child_module(module)
 

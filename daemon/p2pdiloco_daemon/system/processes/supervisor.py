@@ -1,4 +1,4 @@
-"""Supervises a child process, and restarts it with backoff.
+"""Supervises a child process, and restarts it with backoff when it dies or hangs.
 
 The subclasses in `learner` and `rl.worker` define the messages.
 """
@@ -15,6 +15,7 @@ from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, 
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
+from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, Activity, Watchdog
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ REAP_PERIOD_S = 0.05
 REAP_S = 3.0
 """The time that the killed processes of a child's group have to give back their memory."""
 
+UNKILLABLE = "but it does not exit: if it is stuck in a driver, restart this machine"
+
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
 M = TypeVar("M", bound="DataclassInstance")
@@ -50,13 +53,23 @@ class Supervisor(ABC, Generic[C, M]):
     goodbye: C
     asked_s: float
 
-    def __init__(self, threads: int, memory_fd: int, forkserver: Forkserver | None) -> None:
+    def __init__(
+        self,
+        threads: int,
+        memory_fd: int,
+        forkserver: Forkserver | None,
+        deadline_s: float = DEADLINE_S,
+    ) -> None:
         self._threads = threads
         self._memory_fd = memory_fd
         self._forkserver = forkserver
         self._child: Child[C] | None = None
         self._kill_reason: str | None = None
         """Why the daemon killed the current process."""
+        self._watchdog = Watchdog(deadline_s)
+        self._hung_in: Activity | None = None
+        """What the newest process was doing, if it has hung."""
+        self._is_delivering = False
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -95,9 +108,13 @@ class Supervisor(ABC, Generic[C, M]):
                 self._child.kill()
 
     def _give_up(self, child: Child[C], reason: str) -> None:
-        """Kills a hung process, and reports `reason` as the cause of its death."""
+        """Kills the process, and reports `reason` as the cause of its death."""
         self._kill_reason = reason
         child.kill()
+
+    def _has_work(self) -> bool:
+        """Whether the process owes a message."""
+        return True
 
     @abstractmethod
     def _start_command(self) -> C:
@@ -128,20 +145,24 @@ class Supervisor(ABC, Generic[C, M]):
         reason = f"{self.name} was left"
         if child is None:
             return reason
-        self._child, self._kill_reason = child, None
+        self._child, self._kill_reason, self._hung_in = child, None, None
+        self._watchdog.reset()
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(child.read_stderr(), name=f"{self.name}: stderr")
+                stderr = tasks.create_task(child.read_stderr(), name=f"{self.name}: stderr")
                 beside = tasks.create_task(self._run_alongside(child), name=f"{self.name}: beside")
                 child.send(self._start_command())
                 if self._stopping.is_set():
                     child.kill()
-                problem = await self._receive(child)
+                problem = await self._receive_until_hung(child)
                 beside.cancel()
                 if problem is None:
                     child.was_killed_here = not await child.ends_within(EXIT_S)
                 child.kill()
-            await child.process.wait()
+                if not await child.ends_within(EXIT_S):
+                    problem = f"{problem or self.name + ' has left'}, {UNKILLABLE}"
+                await asyncio.wait((stderr,), timeout=REAP_S)
+                stderr.cancel()
             await _reap_group(child.process.pid)
             reason = self._kill_reason or problem or await self._cause_of_death(child)
         finally:
@@ -156,8 +177,10 @@ class Supervisor(ABC, Generic[C, M]):
 
     async def _started(self) -> Child[C] | None:
         """Returns None if `stop` came first."""
+        # A lock that was held during a fork would block the next fork too.
+        forkserver = None if self._hung_in is Activity.LOADING else self._forkserver
         starting: asyncio.Task[Child[C]] = asyncio.create_task(
-            start_child(self.name, self.module, self._threads, self._memory_fd, self._forkserver)
+            start_child(self.name, self.module, self._threads, self._memory_fd, forkserver)
         )
         stopping = asyncio.create_task(self._stopping.wait())
         try:
@@ -167,17 +190,39 @@ class Supervisor(ABC, Generic[C, M]):
             starting.cancel()
             stopping.cancel()
 
+    async def _receive_until_hung(self, child: Child[C]) -> str | None:
+        """Like `_receive`, but also returns if the process hangs."""
+
+        def is_awaited() -> bool:
+            return self._has_work() and not self._is_delivering
+
+        async with asyncio.TaskGroup() as tasks:
+            receiving = tasks.create_task(self._receive(child), name=f"{self.name}: messages")
+            hang = tasks.create_task(self._watchdog.until_hung(child.process.pid, is_awaited))
+            await asyncio.wait((receiving, hang), return_when=asyncio.FIRST_COMPLETED)
+            hang.cancel()
+            if not receiving.cancel():
+                return receiving.result()
+        self._hung_in = self._watchdog.activity
+        await child.log_stacks(f"{self.name} hangs, and is restarted: {hang.result()}")
+        return f"{self.name} hung: {hang.result()}, so its node killed it"
+
     async def _receive(self, child: Child[C]) -> str | None:
         """Delivers messages until the socket closes. Returns the error if one is invalid."""
         reader: MessageReader[M] = MessageReader(self.messages)
         try:
             while data := await child.reader.read(READ_BYTES):
+                self._watchdog.progress()
+                self._is_delivering = True  # which may wait for a merge in the worker thread
                 for message in reader.feed(data):
                     await self._deliver(child, message)
+                self._is_delivering = False
         except ChannelError as error:
             return f"{self.name} sent garbage: {error}"
         except ConnectionError:
             pass
+        finally:
+            self._is_delivering = False
         return None
 
 

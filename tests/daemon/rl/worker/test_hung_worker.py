@@ -27,7 +27,6 @@ from p2pdiloco_daemon.rl.worker.messages import (
 )
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import (
-    HUNG_S,
     Policy,
     Question,
     RolloutEvent,
@@ -38,6 +37,8 @@ from p2pdiloco_daemon.rl.worker.worker import (
 from p2pdiloco_daemon.system.processes import supervisor
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S as HUNG_S
+from p2pdiloco_daemon.system.processes.watchdog import POLL_S
 
 FRAGMENTS = plan_fragments({"weight": (4,)}, 1, ())
 SPEC = RunSpec(name="hanging", seed=0, rl=RlSpec(), sync=SyncSpec(num_fragments=1))
@@ -140,7 +141,7 @@ def test_a_worker_that_hangs_in_a_turn_is_started_again_and_the_page_says_why(ru
         began = asyncio.get_running_loop().time()
         with pytest.raises(RolloutsBusy, match="hung: it had work and said nothing for 300 s"):
             await rollouts.play(TURN, b"")
-        assert HUNG_S <= asyncio.get_running_loop().time() - began < 1.1 * HUNG_S
+        assert HUNG_S - POLL_S <= asyncio.get_running_loop().time() - began < 1.1 * HUNG_S
         await harness.serves()
         assert len(harness.processes) == 2
         assert harness.num_restarts == 1
@@ -188,5 +189,27 @@ def test_a_worker_that_is_slow_but_speaks_keeps_running(run: Run) -> None:
         assert not harness.num_restarts
         playing.cancel()
         await asyncio.wait((playing,))
+
+    run(scenario)
+
+
+def test_a_worker_that_cannot_be_killed_is_replaced(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
+        harness.processes[0].kill = lambda: None
+        with pytest.raises(RolloutsBusy, match="stuck in a driver"):
+            await rollouts.play(TURN, b"")
+        await harness.serves()
+
+    run(scenario)
+
+
+def test_a_worker_that_hangs_while_it_loads_is_restarted(run: Run) -> None:
+    async def scenario(harness: Harness, rollouts: Rollouts) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Process, "send", lambda *_: None)
+            harness.processes[0].kill()
+            await asyncio.sleep(HUNG_S)
+        await harness.serves()
+        assert "while loading" in str(harness.report.status(0.0).last_error)
 
     run(scenario)

@@ -16,10 +16,12 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
+    ChildHung,
     Timeouts,
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.processes.watchdog import Watchdog
 
 pytestmark = pytest.mark.loopback
 
@@ -50,6 +52,16 @@ def act(path: Path, report_progress: Callable[[int], None]) -> Echo:
 @pytest.fixture(autouse=True)
 def importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(Path(__file__).parent), *sys.path]))
+
+
+def test_a_hung_call_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixture) -> None:
+    async def lose_patience(_pid: int) -> None:
+        watchdog._charged_s = math.inf
+
+    watchdog = Watchdog()
+    with pytest.raises(ChildHung):
+        asyncio.run(call_in_child(ACT, Path("hang"), on_progress=lose_patience, watchdog=watchdog))
+    assert " in act\n" in caplog.text
 
 
 def test_request_and_reply_arrive_unchanged(tmp_path: Path) -> None:

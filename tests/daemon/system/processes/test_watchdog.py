@@ -1,0 +1,86 @@
+"""When a silent child counts as hung, with the shipped deadlines on the virtual clock."""
+
+import asyncio
+from collections.abc import Iterable
+
+import pytest
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco_daemon.system.processes import watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Activity, Usage, Watchdog
+
+FOREVER = 1e6
+STOPPED, ASLEEP, SPINNING = Usage("stopped"), Usage(), Usage("running", 1.0)
+STARVED, DOWNLOADING = Usage("running", 0.01), Usage(disk_bytes=100_000)
+"""What a process uses in a second."""
+
+
+def killed_after(
+    work: Iterable[tuple[Activity, float]], rate: Usage, dog: Watchdog | None = None
+) -> float | None:
+    """Returns how long the piece of work had lasted in which the process was given up."""
+    dog = dog or Watchdog()
+
+    def usage_of(_pid: int) -> Usage:
+        now = asyncio.get_running_loop().time()
+        return Usage(rate.status, rate.cpu_s * now, int(rate.disk_bytes * now))
+
+    async def main() -> float | None:
+        dog.reset()
+        now, hang = asyncio.get_running_loop().time, asyncio.create_task(dog.until_hung(0))
+        for activity, seconds in work:
+            dog.progress(activity)
+            began = now()
+            if (await asyncio.wait((hang,), timeout=seconds))[0]:
+                return now() - began
+        return None
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(watchdog, "usage_of", usage_of)
+        return run_virtual(main())
+
+
+@pytest.mark.parametrize("activity", Activity)
+def test_every_activity_has_a_deadline(activity: Activity) -> None:
+    is_lengthy = activity.name in ("LOADING", "FIRST_STEP", "SAVING", "PLAYING")
+    found = [killed_after([(activity, FOREVER)], rate) for rate in (STOPPED, ASLEEP, SPINNING)]
+    assert found == pytest.approx([20, 120, 600] if is_lengthy else [20, 60, 60], rel=0.11)
+
+
+@pytest.mark.parametrize(
+    ("work", "rate"),
+    [
+        ([(Activity.LOADING, 3600)], DOWNLOADING),
+        ([(Activity.FIRST_STEP, 500), (Activity.TRAINING, 2000)], SPINNING),
+        ([(Activity.TRAINING, 1), (Activity.TRAINING, 500)], STARVED),
+        ([(Activity.WAITING, watchdog.HEARTBEAT_S)] * 1000, ASLEEP),
+    ],
+)
+def test_a_slow_or_waiting_process_is_spared(work: list, rate: Usage) -> None:
+    assert killed_after(work, rate) is None
+
+
+@pytest.mark.parametrize("activity", [Activity.LOADING, Activity.FIRST_STEP, Activity.TRAINING])
+@pytest.mark.parametrize("rate", [ASLEEP, SPINNING])
+def test_a_machine_slower_than_the_deadline_gets_through(activity: Activity, rate: Usage) -> None:
+    dog = Watchdog()
+    lives = [killed_after([(activity, 900)], rate, dog) for _ in range(6)]
+    assert lives[0] and lives[-2:] == [None, None]
+
+
+def test_neither_a_compilation_nor_rare_hangs_lengthen_the_deadline() -> None:
+    work = [(Activity.FIRST_STEP, 400), *[(Activity.TRAINING, 1)] * 900]
+    dog = Watchdog()
+    for _ in range(3):
+        assert killed_after([*work, (Activity.TRAINING, FOREVER)], SPINNING, dog) < 65
+
+
+def test_a_machine_may_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        hang = asyncio.create_task(Watchdog().until_hung(0))
+        await asyncio.sleep(5)
+        asyncio.get_running_loop().selector.now += FOREVER
+        assert not (await asyncio.wait((hang,), timeout=5))[0]
+
+    monkeypatch.setattr(watchdog, "usage_of", lambda _: STOPPED)
+    run_virtual(main())

@@ -1,0 +1,70 @@
+"""Wherever a real learner hangs, its stack is logged and its successor trains."""
+
+import asyncio
+import os
+from functools import partial
+from pathlib import Path
+
+import learner_stage
+import pytest
+
+from benchmarks.harness.unsigned_run import made_up_spec
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco_daemon.learner.learner import Died, Learner, LearnerOptions, Ready
+from p2pdiloco_daemon.system.processes import watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
+
+pytestmark = pytest.mark.loopback
+
+SPEC = made_up_spec(RunSpec(name="hanging", data=DataSpec(sequence_length=32)))
+LEARNER = "p2pdiloco_daemon.learner"
+further = partial(pytest.param, marks=pytest.mark.exhaustive)
+
+
+@pytest.mark.parametrize(
+    ("order", "words"),
+    [
+        ("torch.autograd backward stopped", "taking its first step"),
+        (f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
+        (f"{LEARNER}.observers answers_of spinning", "scoring"),
+        further("torch seed deadlocked", "loading"),
+        further("torch.autograd backward rank", "taking its first step"),
+    ],
+)
+def test_a_hung_learner_is_restarted(
+    order: str,
+    words: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def charge(dog: Watchdog, before: Usage, usage: Usage) -> None:
+        """Lets time fly during the hang."""
+        for _ in range(1 if (tmp_path / "hang").exists() or "hangs" in caplog.text else 1000):
+            real_charge(dog, before, usage)
+
+    async def main() -> None:
+        async with learner_stage.open_stage(tmp_path, SPEC) as stage:
+            stage.install_all(version=0)
+            stage.learner.snapshot(0, 0)
+            if words == "scoring":
+                with pytest.raises(P2PDilocoError, match="the learner died"):
+                    await stage.learner.examine(stage.values, wants_answers=True)
+            died = await stage.next(Died)
+            assert "hung" in died.reason and words in died.reason
+            assert stage.learner.is_failing == (words == "loading")
+            await stage.next(Ready, stage.events.index(died))
+            stage.install_all(version=0)
+            await stage.steps(2)
+
+    (tmp_path / "hang").write_text(order)
+    real_charge, more_devices = Watchdog._charge, ("cpu",) * order.endswith("rank")
+    options = partial(LearnerOptions, more_devices=more_devices)
+    monkeypatch.setattr(learner_stage, "LearnerOptions", options)
+    monkeypatch.setattr(Watchdog, "_charge", charge)
+    monkeypatch.setattr(watchdog, "POLL_S", 0.1)
+    monkeypatch.setattr(Learner, "module", "hanging_learner")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    asyncio.run(main())
+    assert "in hang_here" in caplog.text
