@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import version
-from itertools import count
 from pathlib import Path
 from typing import BinaryIO, get_args
 
@@ -19,7 +18,12 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
 from p2pdiloco_daemon.learner.handshake import Greeting, Refused, Waiting, Welcome, socket_path
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, node_directory, remember_last_node
+from p2pdiloco_daemon.storage.directories import (
+    STATUS_PORT,
+    is_owners,
+    node_directories,
+    remember_last_node,
+)
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader
 
 LOCK_FILE = "attach.lock"
@@ -180,12 +184,8 @@ def _is_free(port: int) -> bool:
 
 
 def _free_directory(run_id: str) -> tuple[Path, BinaryIO]:
-    first = node_directory(run_id)
-    others = (first.with_name(f"{first.name}-{number}") for number in count(2))
-    directory = first
-    while (lock := _locked(directory)) is None:
-        directory = next(others)
-    return directory, lock
+    candidates = (path for path in node_directories(run_id) if not is_owners(path))
+    return next((path, lock) for path in candidates if (lock := _locked(path)))
 
 
 def _locked_or_refused(directory: Path) -> BinaryIO:

@@ -40,6 +40,7 @@ from p2pdiloco_daemon.preflight.signing import (
 from p2pdiloco_daemon.storage.directories import (
     directory_path,
     node_directory,
+    owners_node,
     remember_first_peer,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
@@ -236,7 +237,7 @@ def _options(
 ) -> "FirstPeerOptions":
     files, own_node = served_files(signed.spec, directory), None
     with suppress(UserError):  # this user has no home
-        own_node = node_directory(signed.run_id)
+        own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
     # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 

@@ -20,6 +20,7 @@ from p2pdiloco_daemon.cli.local_runs import (
     take_directory,
 )
 from p2pdiloco_daemon.cli.node_client import read_status
+from p2pdiloco_daemon.cli.node_place import place_for_member
 from p2pdiloco_daemon.cli.ports import host_and_port, require_free
 from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
@@ -33,7 +34,6 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.directories import (
     data_directory,
     directory_path,
-    node_directory,
 )
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
@@ -178,7 +178,7 @@ def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None
     except UserError:
         return None
     if invite:
-        return node_directory(invite.run_id)
+        return within(DISK_S, lambda: place_for_member(invite))
     within(DISK_S, local_peers)  # the choice may wait for a person, and so has no deadline
     with suppress(NoRunError):
         return take_directory(wanted, Need.NODE, Purpose.READ)

@@ -19,7 +19,7 @@ import msgpack
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.directories import known_directories, last_node
+from p2pdiloco_daemon.storage.directories import is_owners, known_directories, last_node
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 
 ID_DIGITS = 8
@@ -62,6 +62,9 @@ class LocalPeer:
     name: str
     started_at: float
 
+    def __str__(self) -> str:
+        return printable(str(self.directory)) + " (of `train`)" * is_owners(self.directory)
+
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
         run_id = name = ""
@@ -98,19 +101,22 @@ class LocalRun:
         return max(peer.name for peer in self.peers)
 
     def peer(self, need: Need) -> LocalPeer | None:
-        """Returns a running one, else the one started last."""
+        """Returns a running one, else the one started last. The node of `train` comes last."""
         found = [p for p in self.peers if need is Need.ANY or p.is_node == (need is Need.NODE)]
         if len(found) > 1:
-            found.sort(key=lambda peer: not peer.is_running)
+            found.sort(key=lambda peer: (not peer.is_running, is_owners(peer.directory)))
         return found[0] if found else None
 
     def is_running(self, need: Need) -> bool:
         return bool((peer := self.peer(need)) and peer.is_running)
 
-    def announce(self) -> None:
-        """Says on stderr that this run was taken."""
+    def announce(self, taken: LocalPeer | None = None) -> None:
+        """Says on stderr that this run was taken, and which of its nodes if it has several."""
         if self.id or self.note:
             print(f"run {self}{self.note}", file=sys.stderr, flush=True)
+        others = [str(peer) for peer in self.peers if peer.is_node and peer != taken]
+        if taken and taken.is_node and others:
+            print(f"node {taken}; --dir chooses another: {', '.join(others)}", file=sys.stderr)
 
 
 def add_run_choice(
@@ -124,11 +130,11 @@ def add_run_choice(
 def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CHANGE) -> Path:
     """Returns the directory of the peer that a command means, and says which run that is."""
     run = choose_run(wanted, need, purpose)
-    run.announce()
     peer = run.peer(need)
     assert peer
-    if purpose is Purpose.START:
-        peer = next(each for each in run.peers if each.is_node)
+    if purpose is Purpose.START and len(nodes := [p for p in run.peers if p.is_node]) > 1:
+        peer = min(nodes, key=lambda node: (node.is_running, is_owners(node.directory)))
+    run.announce(peer)
     return peer.directory
 
 

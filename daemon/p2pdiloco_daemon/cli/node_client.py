@@ -110,7 +110,7 @@ def default_target(
                     file=sys.stderr,
                 )
             return _on_default_port(other)
-    run.announce()
+    run.announce(node)
     return target, run
 
 

@@ -16,13 +16,14 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
-from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.errors import DirectoryInUseError, UserError, install_command
 from p2pdiloco.limits.decision import Situation
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.models.fit import Preferences
@@ -32,6 +33,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.cli.limit_flags import given_limits
 from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.cli.node_place import place_for_member
 from p2pdiloco_daemon.cli.ports import announced_addresses, require_free
 from p2pdiloco_daemon.limits.backends import TORCH, require_backend
 from p2pdiloco_daemon.limits.controller import Controller
@@ -43,7 +45,11 @@ from p2pdiloco_daemon.node.admission import open_gate
 from p2pdiloco_daemon.node.handover import InheritedFds, hand_over, take_over
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, node_directory, remember_last_node
+from p2pdiloco_daemon.storage.directories import (
+    STATUS_PORT,
+    is_owners,
+    remember_last_node,
+)
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
@@ -66,14 +72,10 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
     if arguments.handover_fd is not None:
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
+    elif claim := _claim(arguments, recall, machine):
+        arguments, options_before, inherited, state = claim
     else:
-        _check(arguments, recall)
-        if arguments.unless_ended and (ended := why_ended(arguments.dir)):
-            print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
-            return 0
-        with suppress(UserError):  # damaged ones are replaced
-            options_before = remembered_options(arguments.dir) or ()
-        inherited, state = _claim_directory(arguments, machine)
+        return 0
     with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
         control = Controller(arguments.dir, state, machine, spare=not arguments.attach)
         if arguments.data and control.status.pause:  # It may end before it has read them.
@@ -86,6 +88,32 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
         if step is Next.RUN:
             _run_node(arguments, inherited, control, start_anew)
     return 0
+
+
+class _Claim(NamedTuple):
+    arguments: argparse.Namespace
+    options_before: Sequence[str] | None
+    inherited: InheritedFds
+    state: ControlState
+
+
+def _claim(
+    typed: argparse.Namespace, recall: Callable[[argparse.Namespace], None], machine: Machine
+) -> _Claim | None:
+    """Chooses and locks the directory. Returns None if the node is not to start."""
+    arguments, options_before = copy(typed), None
+    _check(arguments, recall)
+    if arguments.unless_ended and (ended := why_ended(arguments.dir)):
+        print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
+        return None
+    with suppress(UserError):  # damaged ones are replaced
+        options_before = remembered_options(arguments.dir) or ()
+    try:
+        return _Claim(arguments, options_before, *_claim_directory(arguments, machine))
+    except DirectoryInUseError:
+        if typed.invite is None or _directory(typed) == arguments.dir:
+            raise
+    return _claim(typed, recall, machine)  # another `join` chose it at the same moment
 
 
 @contextmanager
@@ -116,7 +144,8 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
 
 def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> None:
     """Tells mistakes before anything is written, and resolves the paths in `arguments`."""
-    arguments.is_default_dir = arguments.dir is None
+    is_trains = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
+    arguments.is_default_dir = arguments.dir is None or is_trains
     arguments.dir = _directory(arguments)
     # The service, a script and the demo name the directory, and give all options each time.
     if arguments.is_default_dir or arguments.supervisor_fd is None:
@@ -180,7 +209,8 @@ def _page_socket(arguments: argparse.Namespace) -> socket.socket:
         return listen_for_page(arguments.port)
     with suppress(UserError):
         return listen_for_page(arguments.port)
-    logger.warning("port %d is taken, so the status page gets a free one", arguments.port)
+    level = logging.INFO if arguments.port == STATUS_PORT else logging.WARNING
+    logger.log(level, "port %d is taken, so the status page gets a free one", arguments.port)
     return listen_for_page(0)
 
 
@@ -324,7 +354,7 @@ def _directory(arguments: argparse.Namespace) -> Path:
     if arguments.wanted_run is not None:
         raise UserError("INVITE and --run both name a run; leave out one of them")
     parsed = read_invite(arguments.invite)
-    directory = chosen or node_directory(parsed.run_id)
+    directory = chosen or place_for_member(parsed)
     if not os.path.exists(directory / JOIN_FILE):
         parsed.require_unexpired(time.time())
     return directory

@@ -19,10 +19,11 @@ from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.new import add_draft_options
+from p2pdiloco_daemon.cli.node_place import reserve_for_owner
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
-from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE, RELAY_INVITE
-from p2pdiloco_daemon.storage.directories import directory_path, node_directory
+from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
@@ -111,17 +112,25 @@ def _serve(
     arguments: argparse.Namespace, draft: RunSpec, owner: Identity, export: FinalExport
 ) -> None:
     with bootstrap.opened_run(arguments, draft, owner) as options:
-        spec, directory = options.signed.spec, node_directory(options.signed.run_id)
+        spec, directory = options.signed.spec, _reserve_node(options)
+        options = replace(options, node_directory=directory)
         # imported late: hivemind takes seconds, and a mistake should be told at once
         from p2pdiloco_daemon.first_peer.own_part import OwnPart
 
         asked = _asked_of_node(arguments)
-        words = [*asked, *_node_words(arguments, spec)]
+        words = [f"--dir={directory}", *asked, *_node_words(arguments, spec)]
         part = OwnPart(directory, words, export.write, stays=arguments.stay, insists=bool(asked))
         if spec.end_tokens is None:
             print("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         invitees = _invitees(arguments.invite, options)
         bootstrap.serve(replace(options, exports=True, invitees=invitees), part.run)
+
+
+def _reserve_node(options: "FirstPeerOptions") -> Path:
+    """Comes before the invites are printed, since a `join` on this machine may be quicker."""
+    invites, own = options.owner_files.read().invites, (OWNER_INVITE, DEFAULT_INVITE)
+    friends = {each.key for each in invites if each.name not in own}
+    return reserve_for_owner(options.signed.run_id, friends)
 
 
 def _require_own_names(names: list[str]) -> None:

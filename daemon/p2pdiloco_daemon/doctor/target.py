@@ -11,10 +11,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.doctor.finding import Finding, Level
-from p2pdiloco_daemon.node.admission import CERTIFICATE_FILE
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, joined_run
 from p2pdiloco_daemon.storage.own_paths import remembered_paths
 

@@ -20,9 +20,9 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import read_small, write_whole
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
-CERTIFICATE_FILE = "certificate.bin"
 LOOK_S = 0.5
 
 NEEDS_INVITE = "give `p2pdiloco join` an invite; the node keeps its key and its model"

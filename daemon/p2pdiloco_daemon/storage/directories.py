@@ -4,7 +4,9 @@ import json
 import logging
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from platformdirs import user_data_path
@@ -14,6 +16,9 @@ from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FI
 
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
+
+OWNERS_MARKER = ".p2pdiloco-train"
+"""An empty file in the directory of the node that `train` runs."""
 
 _LAST_NODE_FILE = "last-node.json"
 _LAST_FIRST_PEER_FILE = "last-first-peer"
@@ -52,6 +57,28 @@ def data_directory() -> Path:
 def node_directory(run_id: str) -> Path:
     """Names a node's directory after the run id, because run names are not unique."""
     return data_directory() / "nodes" / run_id[:16]
+
+
+def node_directories(run_id: str) -> Iterator[Path]:
+    """Yields the directories for a run's first node, its second, and so on without end."""
+    yield (first := node_directory(run_id))
+    yield from (first.with_name(f"{first.name}-{number}") for number in count(2))
+
+
+def used_node_directories(run_id: str) -> list[Path]:
+    first = node_directory(run_id)
+    with suppress(OSError):
+        return sorted([*first.parent.glob(first.name), *first.parent.glob(f"{first.name}-[0-9]*")])
+    return []
+
+
+def is_owners(directory: Path) -> bool:
+    return os.path.exists(directory / OWNERS_MARKER)
+
+
+def owners_node(run_id: str) -> Path | None:
+    """Returns the directory that `train` has reserved, if it has run here."""
+    return next(filter(is_owners, used_node_directories(run_id)), None)
 
 
 def bootstrap_directory(name: str) -> Path:

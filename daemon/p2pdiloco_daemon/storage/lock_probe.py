@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 JOIN_FILE = "join.json"
+CERTIFICATE_FILE = "certificate.bin"
 SPEC_FILE = "run.spec"
 OPTIONS_FILE = "join-options.json"
 PAGE_FILE = "node-page.json"
