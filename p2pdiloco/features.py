@@ -31,6 +31,8 @@ class Features:
     """The signature of a revoked or expired member witnesses nothing."""
     zero_keeps_norm_limit: bool
     """In rl, a merge without advantage does not lower the limit on the next one's norm."""
+    merges_when_resting: bool
+    """Every synchronizer opens a round for learners that rest."""
     follows_trl: bool
     """In rl, scripts, formats and the warm-up are read as by TRL, and the rate is scaled."""
 
@@ -45,6 +47,8 @@ class Features:
     ends_sparse: bool
     """Where the rates have decayed, only the shortest runs end with a dense merge."""
 
+    speeds_may_rise: bool
+    """The bound on lone work rises after ten minutes, and the owner's node has none."""
     always_fills_links: bool
     """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
 
@@ -63,11 +67,13 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         announces_refusals=protocol >= 8,
         witnesses_lapse=protocol >= 8,
         zero_keeps_norm_limit=protocol >= 8,
+        merges_when_resting=protocol >= 8,
         follows_trl=since("0.4") or protocol == 8,  # 0.4.0 goes by the protocol alone
         plans_rl=since("0.4"),
         fits_payloads=plans_rounds and since("0.4"),
         tree_broadcast=plans_rounds and since("0.4"),
         spaces_launches=plans_rounds and since("0.4"),
         ends_sparse=plans_rounds and since("0.4"),
+        speeds_may_rise=protocol >= 9,
         always_fills_links=plans_rounds and since("0.5"),
     )

@@ -91,6 +91,7 @@ class Node:
         if saved:
             self._resume_verdicts(saved)
             self._resume_ledger(saved)
+            self.strategy.resume(saved)
             if self.dealer:
                 self.dealer.resume(saved.get("read", ()))
 
@@ -180,7 +181,7 @@ class Node:
         later["several_invites"] = state.has_several_invites
         later["started"] = state.config.wait_for > 0 and not state.awaits_start
         later["read"] = self.dealer.save() if self.dealer else []
-        return saved | {key: value for key, value in later.items() if value}
+        return saved | self.strategy.save() | {key: value for key, value in later.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
         """Returns the records with which a donor answers FetchRecords, ascending."""

@@ -16,8 +16,8 @@ SURPLUS = 1 / 32
 """The share by which the allowances together exceed the run, so that one merge usually reaches the
 end. The learners of a long run get there before they rest."""
 REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
-"""If nothing is merged for this long and this many periods, the learner goes on without a limit. A
-synchronizer of 0.3.0 may be waiting for its steps."""
+"""If nothing is merged for this long and this many periods, the learner goes on without a limit,
+where a synchronizer of 0.3.0 or a partner in gossip may be waiting for its steps."""
 
 
 class Allowance:
@@ -61,7 +61,7 @@ class Allowance:
 
     def _may_rest(self) -> bool:
         node, merged = self._node, self._progress.tokens_merged
-        if self._rest[0] != merged or node.lacks_quorum:
+        if self._rest[0] != merged or self._progress.merges_when_resting or node.lacks_quorum:
             self._rest = merged, node.now
         period_s = node.plan.period_s if node.plan else node.times.inner_steps * node.swarm_step_s()
         patience_s = REST_MAX_S * node.membership.slowness + REST_MAX_PERIODS * period_s

@@ -16,7 +16,7 @@ from p2pdiloco.protocol.ids import PeerText
 from p2pdiloco.protocol.orders import InviteKey
 
 NEVER = 2**36 - 1
-"""The expiry of the first peer's grant, in the year 4147."""
+"""The expiry of the grants for the owner's own nodes, and of no others; in the year 4147."""
 
 Time = Annotated[int, Field(ge=0, le=NEVER)]
 """Seconds since 1970."""
@@ -43,6 +43,11 @@ class Credential(NamedTuple):
     @property
     def invite(self) -> str:
         return self.grant.invite
+
+    @property
+    def is_owners(self) -> bool:
+        """Whether it is the first peer's, or that of the node which `train` runs beside it."""
+        return self.grant.expires_at == NEVER
 
 
 def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWithKey) -> bool:

@@ -61,13 +61,18 @@ def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
 
 def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> list[int]:
     """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
+    most = member_steps_limit(parts, config, grouped)
+    return [min(part.steps, most) for part in parts]
+
+
+def member_steps_limit(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
+    """Returns the most steps that count of any one part."""
     steps = [part.steps for part in parts]
     members = {part.member for part in parts}
     steps_per_member = [median_low(p.steps for p in parts if p.member == each) for each in members]
     others = sorted(steps_per_member if len(steps_per_member) > 1 else steps)[:-1]
     usual = max(_steps_floor(parts, config, grouped), median_low(others or [0]))
-    most = max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
-    return [min(num, most) for num in steps]
+    return max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
 
 
 def steps_limit(

@@ -1,16 +1,18 @@
 """Prints a trial's history, or runs the trials of N seeds and lists those that break a promise.
 
-Usage: `python -m p2pdiloco.simulation SEED [defaults | robust | adaptive | gossip | quorum] [N]`
+Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, with a kind of `TRIALS`.
 """
 
 import sys
 
 from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.night import run_night_trial
 from p2pdiloco.simulation.order_trials import run_default_trial, run_robust_trial
 from p2pdiloco.simulation.trial import run_adaptive_trial, run_gossip_trial, run_trial
 
 TRIALS = {
     "defaults": run_default_trial,
+    "night": run_night_trial,
     "robust": run_robust_trial,
     "adaptive": run_adaptive_trial,
     "gossip": run_gossip_trial,

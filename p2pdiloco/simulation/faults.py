@@ -9,6 +9,9 @@ from p2pdiloco.simulation.disk import Disk
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World
 
+FALLING_ASLEEP_S = 0.001
+"""The part of a sleep that every clock counts, so that rounding never sets one back."""
+
 
 class Fault(Protocol):
     @property
@@ -83,6 +86,59 @@ class Stall:
 
     def end(self, world: World) -> None:
         world.go_on(world.machines[self.name], self.with_learner, self.life)
+
+
+@dataclass(frozen=True, slots=True)
+class Sleep:
+    """A suspend: nothing runs, and messages are lost. The monotonic clock may stop meanwhile."""
+
+    name: PeerId
+    duration_s: float
+    stops_clock: bool = True
+
+    def begin(self, world: World) -> None:
+        machine = world.machines[self.name]
+        if machine.node:
+            machine.is_asleep = True
+            world.stall(machine, with_learner=True)
+
+    def end(self, world: World) -> None:
+        machine = world.machines[self.name]
+        if machine.is_asleep:
+            world.wake(machine, self.stops_clock * (self.duration_s - FALLING_ASLEEP_S))
+
+
+@dataclass(frozen=True, slots=True)
+class Hang:
+    """The learner neither steps nor answers, until its watchdog restarts it."""
+
+    name: PeerId
+    duration_s: float
+
+    def begin(self, world: World) -> None:
+        learner = world.machines[self.name].learner
+        if learner.alive and not learner.is_hung:
+            learner.stalled, learner.is_hung = learner.stalled + 1, True
+
+    def end(self, world: World) -> None:
+        machine = world.machines[self.name]
+        if machine.learner.is_hung:
+            world.kill_learner(machine)
+
+
+@dataclass(frozen=True, slots=True)
+class SpeedChange:
+    """The learner is `factor` times as fast, from its next update on."""
+
+    name: PeerId
+    duration_s: float
+    factor: float
+
+    def begin(self, world: World) -> None:
+        world.machines[self.name].learner.step_s /= self.factor
+
+    def end(self, world: World) -> None:
+        world.machines[self.name].learner.step_s *= self.factor
 
 
 @dataclass(frozen=True, slots=True)

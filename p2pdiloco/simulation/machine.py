@@ -57,7 +57,7 @@ def invite_key(label: str) -> str:
 
 
 @cache
-def credential_for(peer: PeerId, invite: str, expiry: int = NEVER) -> Credential:
+def credential_for(peer: PeerId, invite: str, expiry: int = NEVER - 1) -> Credential:
     grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, expiry)))
     return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
 
@@ -147,6 +147,7 @@ class LearnerModel:
     stalled: int = 0
     resume: Callable[[], None] | None = None
     """The step boundary that fell due during a stall."""
+    is_hung: bool = False
     stepping: bool = False
     held: list[State | None] = field(default_factory=list)
     steps: list[int] = field(default_factory=list)
@@ -202,6 +203,7 @@ class LearnerModel:
 
     def stop(self) -> None:
         self.alive, self.stepping, self.resume = False, False, None
+        self.stalled, self.is_hung = self.stalled - self.is_hung, False
 
     def step(self, num: int) -> None:
         self.steps = [steps + num for steps in self.steps]
@@ -267,6 +269,7 @@ class Machine:
     forged: set[str] = field(default_factory=set)
     """Digests of payloads of merges that never took place."""
     stalled: int = 0
+    is_asleep: bool = False
     slowdown: float = 1.0
     """Factor on the duration of every computation."""
     backlog: deque[Callable[[], None]] = field(default_factory=deque)
@@ -293,6 +296,10 @@ class Machine:
     inputs: dict[str, RoundId] = field(default_factory=dict)
     """By digest, the contributions that auditors may fetch."""
     is_observer: bool = False
+    is_owners: bool = False
+    """Whether it is the node that `train` runs on the first peer's host."""
+    only_serves: bool = False
+    """Whether it has finished without the owner, and stays without a learner."""
     invite: str | None = None
     """The key of the invite that its certificate shows."""
     conduct: Conduct = HONEST
@@ -301,7 +308,10 @@ class Machine:
 
     @property
     def credential(self) -> Credential:
-        return credential_for(self.name, self.invite or invite_key(self.name))
+        invite = self.invite or invite_key(self.name)
+        if self.is_owners:
+            return credential_for(self.name, invite, NEVER)
+        return credential_for(self.name, invite)
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""

@@ -42,7 +42,7 @@ class ModelChecks:
             if not machine.is_observer:
                 learner = machine.learner
                 self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
-            world.compute(machine, SCORE_S, partial(world.handle, machine, self._score(machine)))
+            world.compute(machine, SCORE_S, partial(self._report, machine, self._score(machine)))
         else:
             self.num_trials += 1
             disk.fallback = None if disk.full else [copy.copy(log) for log in disk.fragments]
@@ -50,6 +50,14 @@ class ModelChecks:
                 log.merges, log.records = dict(log.merges), dict(log.records)
             kept = events.FallbackKept("the disk is full" if disk.full else "")
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
+
+    def _report(self, machine: Machine, scored: events.ModelScored) -> None:
+        """A hung learner answers nothing, and its score fails when it is restarted."""
+        if machine.learner.is_hung:
+            failed = events.ModelScored(None, failure="the learner died")
+            self.world.soon(machine, SCORE_S, partial(self._report, machine, failed))
+        else:
+            self.world.handle(machine, scored)
 
     def is_ruined(self, head: Record | None) -> bool:
         while head and self.ruined and head.digest not in self.ruined:

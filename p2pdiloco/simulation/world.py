@@ -84,10 +84,10 @@ class World(DataPlane):
         self.tell(machine.name, f"starts for the {disk.incarnation}. time")
         self.checkers.started(machine)
         if self.swarm.by_invite:
-            self.handle(machine, events.ClockRead(EPOCH_S + self.now))
+            self.read_clock(machine)
         self._discover(machine, machine.life)
         self._persist(machine)
-        if not machine.is_observer:
+        if not (machine.is_observer or machine.only_serves):
             self.soon(machine, LEARNER_START_S, lambda: self.training.start(machine))
 
     def start_all(self, spread_s: float = 1.0) -> None:
@@ -130,6 +130,18 @@ class World(DataPlane):
             machine.backlog.popleft()()
         machine.messages_waiting = 0
 
+    def wake(self, machine: Machine, uncounted_s: float) -> None:
+        """Ends a sleep, of which the monotonic clock has missed `uncounted_s`."""
+        machine.is_asleep = False
+        machine.clock.offset -= uncounted_s * machine.clock.rate
+        machine.backlog.appendleft(partial(self.read_clock, machine))
+        self.go_on(machine, True, machine.life)
+        self._reschedule_wake(machine)
+
+    def read_clock(self, machine: Machine) -> None:
+        if machine.answers:
+            self.handle(machine, events.ClockRead(EPOCH_S + self.now))
+
     def jump(self, machine: Machine, seconds: float) -> None:
         """Sets the machine's clock forward, as after a suspend."""
         machine.clock.jump(seconds)
@@ -162,6 +174,7 @@ class World(DataPlane):
             is_observer=machine.is_observer,
             credential=machine.credential,
             owner=OWNER_KEY,
+            machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
             gossip=self.swarm.gossip,
         )
@@ -209,7 +222,7 @@ class World(DataPlane):
             self._carry_out(machine, action)
         self.checkers.after(machine, event)
         self._schedule_wake(machine, node)
-        if node.ending.is_finished and not machine.is_observer:
+        if node.ending.is_finished and not (machine.is_observer or machine.only_serves):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
 
     def _leave_if_finished(self, machine: Machine) -> None:
@@ -333,7 +346,7 @@ class World(DataPlane):
 
     def _arrives(self, machine: Machine, event: events.MessageArrived) -> None:
         """Delivers a message. A stalled daemon queues it, or refuses it if its inbox is full."""
-        if not machine.admits(self.machines[event.sender]):
+        if machine.is_asleep or not machine.admits(self.machines[event.sender]):
             return
         if machine.stalled and machine.node:
             if machine.messages_waiting >= INBOX_MAX:

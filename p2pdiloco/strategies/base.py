@@ -1,8 +1,8 @@
 """The strategy interface: events and messages in, deadline and actions out."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import ClassVar
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.heartbeats import Heartbeats
@@ -80,6 +80,11 @@ class Strategy(ABC):
         return tokens - self.tokens_merged
 
     @property
+    def merges_when_resting(self) -> bool:
+        """Whether a resting learner's work will be merged without further steps."""
+        return False
+
+    @property
     def is_drained(self) -> bool:
         """At the end of the run: whether the last work is merged, as far as this node can tell."""
         return not self.is_busy
@@ -95,6 +100,13 @@ class Strategy(ABC):
     def leave(self) -> Sequence[PeerId]:
         """Abandons open rounds, and returns the peers that would wait for this node."""
         return ()
+
+    def save(self) -> dict[str, Any]:
+        """Returns, as plain data, what `resume` needs after a restart."""
+        return {}
+
+    def resume(self, saved: Mapping[str, Any]) -> None:  # noqa: B027
+        """Restores what `save` has returned."""
 
     def ledger_restored(self) -> None:  # noqa: B027
         """Corrects the ledger after it was loaded from disk."""

@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.cli.local_runs import Purpose
@@ -150,6 +151,7 @@ def _own_name(member: JsonObject) -> str | None:
 
 def _invite_row(invite: JsonObject) -> Sequence[str]:
     expires = time.strftime("%Y-%m-%d %H:%M", time.localtime(invite["expires_at"]))
+    expires = "never" if invite["expires_at"] == NEVER else expires
     key, num = invite["key"][:ID_CHARS], str(invite["num_members"])
     return key, invite["name"] or "-", invite["state"], num, expires
 

@@ -3,15 +3,15 @@
 import asyncio
 import logging
 import re
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.first_peer.context import FirstPeer
-from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OWNER_INVITE
+from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
 
@@ -66,8 +66,7 @@ def _invite(peer: FirstPeer) -> str:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
         local = f"/ip{6 if ':' in host else 4}/{host}/tcp/{port}/p2p/{peer.identity.peer_id}"
         addresses = (*addresses[: BOOTSTRAPS_MAX - 1], local)
-    expires_at = int(time.time()) + INVITE_DAYS * 86400
-    return options.owner_files.default_invite(options.owner, addresses, expires_at, OWNER_INVITE)
+    return options.owner_files.default_invite(options.owner, addresses, NEVER, OWNER_INVITE)
 
 
 async def _is_vacated(directory: Path) -> bool:

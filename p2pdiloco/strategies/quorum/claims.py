@@ -2,7 +2,8 @@
 
 The plan rests on medians, which one member of several cannot move, and on the throughput, which one
 can: a GPU among laptops rightly sets the pace. So the fastest member is believed only as far as the
-merges of other synchronizers show its lead. The steps in those are screened.
+merges of other synchronizers show its lead. The steps in those are screened. That takes three
+members, so of two each believes the other, and a slow one need not lead merges to learn the pace.
 """
 
 from collections import Counter
@@ -33,6 +34,8 @@ def believed(node: CoreState, ready: Heard, leads: Leads) -> Heard:
     """Returns the heartbeat of each member's fastest key, with the highest speeds bounded."""
     slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
     heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}
+    if len(heard) < 2:
+        return list(heard.values())
 
     def bound(own: float, claims: dict[PeerId, float], index: int) -> dict[PeerId, float]:
         top = max(claims, key=claims.__getitem__, default=None)

@@ -5,6 +5,7 @@ Nothing here needs the model; `model_check.py` judges that.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.lineage import Record
@@ -12,6 +13,7 @@ from p2pdiloco.protocol.merge_limits import subject_of
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.wire import Head
 from p2pdiloco.protocol.witnesses import has_witnessed
+from p2pdiloco.strategies.quorum.speeds import is_unbounded
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 LISTEN_S = 10.0
@@ -51,7 +53,10 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     is_lapsed = _has_lapsed_witness(node, head)
-    flaw = speeds.validation_error(head, makers, duration_s, is_lapsed)
+    lone = takewhile(lambda r: not r.witnesses, reversed(lineage[first:]))  # with proven makers
+    if vouched := next((r for r in lone if is_unbounded(node, r.credentials[0])), None):
+        speeds.observe(node, [vouched], lineage, head.invite)
+    flaw = speeds.validation_error(node, head, makers, duration_s, is_lapsed)
     return LoneWork(head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses))
 
 

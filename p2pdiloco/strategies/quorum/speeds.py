@@ -1,14 +1,18 @@
 """Bounds the tokens of lone work by its maker's speed.
 
-That speed is *witnessed*: it follows from the member's tokens in merges that others timed.
+That speed is *witnessed*: it follows from the member's tokens in merges that others timed. Nothing
+tells a machine that has become faster from a false claim, so an honest one waits until its tokens
+are within the bound. The owner's node has no bound, since the owner can end the run anyway.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median_high
+from typing import Any, NamedTuple
 
+from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.lineage import Chain, Record
 from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.state import CoreState
@@ -22,9 +26,18 @@ CLOCK_SLACK_S = 10.0
 """Members' clocks may differ by this much. A larger error delays the adoption of lone work."""
 UNSEEN_AFTER_S = 600.0
 """A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
-`STEPS_RATIO_MAX` times as fast: it may be the first with a GPU."""
+`STEPS_RATIO_MAX` times as fast: it may be the first with a GPU. A liar can choose to stay unseen,
+so from protocol 9 on a witnessed speed rises by the same factor."""
 FIRST_PERIOD_S = 10.0
 """Until two merges in a row show any speed, the last one is taken to have lasted this long."""
+
+
+class Base(NamedTuple):
+    """The counts of the last merge before some lone work."""
+
+    tokens: int
+    tokens_total: int
+    tokens_witnessed: int
 
 
 @dataclass
@@ -35,8 +48,18 @@ class Speeds:
     """The speed of each invite."""
     made_at_s: dict[tuple[int, str], float] = field(default_factory=dict)
     """By fragment and invite, the time of the last trusted merge that another has timed."""
-    bases: dict[int, Record] = field(default_factory=dict)
-    """By fragment, the last merge before the lone work."""
+    bases: dict[int, Base] = field(default_factory=dict)
+    """By fragment."""
+
+    def save(self) -> dict[str, Any]:
+        times_s = [[*key, at] for key, at in self.made_at_s.items()]
+        bases = [[fragment, *base] for fragment, base in self.bases.items()]
+        return {"tokens_per_s": dict(self.tokens_per_s), "made_at_s": times_s, "bases": bases}
+
+    def resume(self, saved: Mapping[str, Any]) -> None:
+        self.tokens_per_s = {key: float(num) for key, num in dict(saved["tokens_per_s"]).items()}
+        self.made_at_s = {(int(p), str(key)): float(at) for p, key, at in saved["made_at_s"]}
+        self.bases = {int(p): Base(*map(int, counts)) for p, *counts in saved["bases"]}
 
     def observe(
         self, node: CoreState, trusted: Sequence[Record], lineage: Sequence[Record], maker: str
@@ -45,7 +68,8 @@ class Speeds:
         clocks are compared only where no synchronizer has made two merges in a row."""
         if not trusted:
             return
-        base = self.bases[trusted[-1].fragment] = trusted[-1]
+        base = trusted[-1]
+        self.bases[base.fragment] = Base(base.tokens, base.tokens_total, base.tokens_witnessed)
         if not (timed := [r for r in trusted if r.invite != maker]):
             return
         self.made_at_s[base.fragment, maker] = timed[-1].made_at_ms / 1000
@@ -85,55 +109,69 @@ class Speeds:
         return min(times_s, default=first.made_at_ms / 1000)
 
     def validation_error(
-        self, head: Record, makers: Iterable[str], duration_s: float, doubts_witnesses: bool
+        self,
+        node: CoreState,
+        head: Record,
+        makers: Iterable[str],
+        duration_s: float,
+        doubts_witnesses: bool,
     ) -> str | None:
         """Returns why the work up to `head` has too many tokens, if it has. Where its witnesses are
         in doubt, their tokens count too, and may be as many as all known members can train."""
         if not (base := self._base_of(head, head.invite)):
             return None
-        claimed, most = _claimed(head, base), self._most(base, [*makers, head.invite], duration_s)
+        claimed = _claimed(head, base)
+        most = self._most(node, base, [*makers, head.invite], duration_s)
         if doubts_witnesses and head.tokens_witnessed > base.tokens_witnessed:
             claimed = head.tokens_total - base.tokens_total
-            most = max(most, sum(self._most(base, [e], duration_s) for e in self.tokens_per_s))
+            most = max(
+                most, sum(self._most(node, base, [e], duration_s) for e in self.tokens_per_s)
+            )
         if claimed <= most:
             return None
         return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"
 
     def allowance(self, node: CoreState, chain: Chain) -> int | None:
-        """Returns how many tokens our next lone merge may count, if there is a limit. A machine
-        that is much faster at night thus loses some of its count, and not its work."""
+        """Returns how many tokens our next lone merge may count, if there is a limit."""
+        if is_unbounded(node, node.config.credential):
+            return None
         own, records = node.invite_of(node.me), chain.records
         first = len(records)
         while first and records[first - 1].invite == own and not records[first - 1].witnesses:
             first -= 1
         self.observe(node, records[:first], records, own)
-        head = chain.head
-        if not (head and (base := self._base_of(head, own))):
+        if not (head := chain.head):
             return None
-        now_s = node.now + node.clock_offset_s
-        began_s = [self.made_at_s.get((head.fragment, own), now_s)]
-        began_s += [record.made_at_ms / 1000 for record in records[first : first + 1]]
-        most = self._most(base, [own], max(0.0, now_s - min(began_s)))
+        began_s = self.began_s(node, records[first] if records[first:] else head, own)
+        if not (base := self._base_of(head, own)):
+            return None
+        most = self._most(node, base, [own], max(0.0, node.now + node.clock_offset_s - began_s))
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
-    def _base_of(self, head: Record, maker: str) -> Record | None:
+    def _base_of(self, head: Record, maker: str) -> Base | None:
         """Returns the last merge before the lone work; None until another member has led one."""
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 
-    def _most(self, base: Record, makers: Iterable[str], duration_s: float) -> int:
+    def _most(self, node: CoreState, base: Base, makers: Iterable[str], duration_s: float) -> int:
         """Returns the most tokens that the fastest maker can have trained in this time, plus one
         merge's for the steps that were under way."""
         known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
         time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
+        seen_s = time_s + unseen_s * node.config.features.speeds_may_rise
         possible = max(
-            known[each] * time_s if each in known else max(known.values()) * (time_s + unseen_s)
+            known[each] * seen_s if each in known else max(known.values()) * (time_s + unseen_s)
             for each in makers
         )
         return int(SPEED_HEADROOM * possible) + base.tokens
 
 
-def _claimed(head: Record, base: Record) -> int:
+def is_unbounded(node: CoreState, maker: Credential | None) -> bool:
+    """Whether this maker's tokens count at any speed, and vouch for those before them."""
+    return node.config.features.speeds_may_rise and maker is not None and maker.is_owners
+
+
+def _claimed(head: Record, base: Base) -> int:
     witnessed = max(0, head.tokens_witnessed - base.tokens_witnessed)
     return head.tokens_total - base.tokens_total - witnessed

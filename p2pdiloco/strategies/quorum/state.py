@@ -56,6 +56,15 @@ QuorumRegister = FragmentProgress[Round]
 
 
 @dataclass
+class Deferral:
+    """A lone merge of so many tokens that waits until they count; see `speed_limit.py`."""
+
+    parent: str
+    tokens: int
+    is_due: bool = False
+
+
+@dataclass
 class QuorumState(CoreState):
     """Adds the plan and the cached results of the election to the state of a node."""
 
@@ -75,6 +84,7 @@ class QuorumState(CoreState):
     refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
     """The invites whose lone work has failed its check here."""
     speeds: Speeds = field(default_factory=Speeds)
+    deferrals: dict[int, Deferral] = field(default_factory=dict)
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
     work_s: float = 0.0
@@ -373,6 +383,8 @@ class QuorumState(CoreState):
         """Whether the period is over, and no request for time defers the round."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
+        if deferral := self.deferrals.get(register.index):
+            return deferral.is_due and deferral.parent == self.heads[register.index].digest
         keys, ready = ready, self.believed(ready)
         if self._is_due_for_end(register, ready):
             return True

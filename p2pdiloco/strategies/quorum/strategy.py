@@ -1,6 +1,7 @@
 """Routes events and messages to a node's roles in quorum merges."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.policies import Moment
@@ -20,7 +21,7 @@ from p2pdiloco.protocol.wire import (
     RoundOpened,
 )
 from p2pdiloco.strategies.base import Strategy
-from p2pdiloco.strategies.quorum import aggregator, contributor, shares
+from p2pdiloco.strategies.quorum import aggregator, contributor, shares, speed_limit
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -67,7 +68,19 @@ class QuorumStrategy(Strategy):
         )
 
     def share_left(self, tokens: float) -> float:
-        return shares.share_left(self.state, tokens)
+        return min(shares.share_left(self.state, tokens), speed_limit.tokens_left(self.state))
+
+    @property
+    def merges_when_resting(self) -> bool:
+        return self.state.config.features.merges_when_resting or bool(self.state.deferrals)
+
+    def save(self) -> dict[str, Any]:
+        speeds = self.state.speeds
+        return {"speeds": speeds.save()} if speeds.made_at_s else {}
+
+    def resume(self, saved: Mapping[str, Any]) -> None:
+        if "speeds" in saved:
+            self.state.speeds.resume(saved["speeds"])
 
     def ledger_restored(self) -> None:
         self.fetcher.rollbacks.resume()
@@ -100,6 +113,7 @@ class QuorumStrategy(Strategy):
 
     def _beat(self) -> None:
         self.state.replan()
+        speed_limit.review(self.state)
         self.synchronizer.check_timeout()
 
     def handle(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
@@ -215,6 +229,8 @@ class QuorumStrategy(Strategy):
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "
                 "so nothing is merged until more are here."
             )
+        if state.deferrals:
+            return f"Training with {peers}; {speed_limit.EXPLANATION}."
         if state.trial.fragments:
             return f"Training with {peers}; this node is checking what one of them trained alone."
         if (partners := state.merge_partners()) and all(h.is_checking for _, h in partners):
@@ -229,6 +245,8 @@ class QuorumStrategy(Strategy):
         return f"Training with {peers}; this node {activity} and {role}."
 
     def describe_alone(self) -> str:
+        if self.state.deferrals:
+            return speed_limit.EXPLANATION
         quorum = self.state.config.times.quorum
         return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
 

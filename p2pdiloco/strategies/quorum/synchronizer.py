@@ -24,7 +24,7 @@ from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
 from p2pdiloco.protocol.witnesses import bystander
-from p2pdiloco.strategies.quorum import contributor, election, turns
+from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
@@ -358,6 +358,9 @@ class Synchronizer:
             if open_pulls:
                 self.node.add_sync_time(self.node.now - round_.opened)
             self._fails(register, round_, f"{num} of {quorum} needed were pulled")
+            return
+        if speed_limit.defers(self.node, register, round_):
+            self._fails(register, round_, speed_limit.EXPLANATION)
             return
         round_.stage = RoundStage.MERGING
         round_.density = self.node.density(register.index, round_.num_members, round_.is_dense)

@@ -152,10 +152,14 @@ class InviteTrust(RobustTrust):
 
     def _of_one_member(self, record: Record, chain: Chain, round_: Round, invite: str) -> Record:
         """Adds a bystander as the second witness, or else cuts the tokens to our known speed."""
-        for peer, attestation in sorted(round_.bystanders.items()):
-            if self.node.invite_of(peer) != invite and peer not in self.node.faulty:
-                return replace(record, bystander=witnesses.bystander(peer, attestation))
-        most = self._speeds.allowance(self.node, chain)
+        node = self.node
+        if witness := _bystander(node, round_, invite):
+            return replace(record, bystander=witness)
+        if invite != node.invite_of(node.me) and node.me not in node.faulty:
+            subject = self.subject(record.fragment, record.parent, node.me)
+            ours = witnesses.attest_as_bystander(node.signer, self.config, subject)
+            return replace(record, bystander=witnesses.bystander(node.me, ours))
+        most = self._speeds.allowance(node, chain)
         if most is None or record.tokens <= most:
             return record
         record = _discounted(record, record.tokens - most)
@@ -173,6 +177,19 @@ class InviteTrust(RobustTrust):
 def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
     policy = RobustTrust if node.config.is_robust else OpenTrust
     return (InviteTrust if node.config.by_invite else policy)(node, speeds)
+
+
+def is_lone(node: CoreState, round_: Round) -> bool:
+    """Whether only this node's invite has signed a round whose contributions are pulled."""
+    own = node.invite_of(node.me)
+    return set(map(node.invite_of, round_.pulled)) == {own} and not _bystander(node, round_, own)
+
+
+def _bystander(node: CoreState, round_: Round, invite: str) -> Contributor | None:
+    for peer, attestation in sorted(round_.bystanders.items()):
+        if node.invite_of(peer) != invite and peer not in node.faulty:
+            return witnesses.bystander(peer, attestation)
+    return None
 
 
 def _discounted(record: Record, tokens: int) -> Record:

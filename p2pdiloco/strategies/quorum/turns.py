@@ -24,8 +24,11 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
 
 def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     """Whether the round that is about to open needs two members. It does while another is
-    there, unless that one has had its time and brought nothing."""
+    there, unless that one has had its time and brought nothing. A synchronizer without a working
+    learner is itself the witness."""
     if not node.config.by_invite or node.is_ending:
+        return False
+    if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):
         return False
     own = node.invite_of(node.me)
     others = [h for invite, h in node.merge_partners() if invite != own] or _joining(node)
@@ -34,6 +37,8 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if register.first_try[0] != register.version:
         register.first_try = register.version, node.now
     patience_s = node.gather_s() + 2 * min(heartbeat.step_s for heartbeat in others)
+    if register.version and all(h.ready and not h.step_s for h in others):
+        patience_s /= 2  # they may hang, and would otherwise pass us over first
     if any(heartbeat.is_checking for heartbeat in others):
         patience_s = PATIENCE_MAX_S
     return node.now < register.first_try[1] + min(patience_s, PATIENCE_MAX_S)

@@ -84,7 +84,7 @@ def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [WITH_FIRST_PEER, WITHOUT])
-def test_a_member_that_is_far_faster_alone_loses_count_but_no_work(seed: int) -> None:
+def test_a_far_faster_lone_member_of_an_endless_run_loses_count_but_no_work(seed: int) -> None:
     world, alone, others = left_alone(seed)
     alone.learner.step_s /= 5
     world.run(until=120.0)
@@ -330,7 +330,7 @@ def test_a_refusal_costs_no_work_unless_the_refuser_has_better(monkeypatch) -> N
 class ForgerWithWitness(Forger):
     """One of its keys shows a second invite."""
 
-    expiry = NEVER
+    expiry = NEVER - 1
 
     def _with_invite(self, parent: Record | None, record: Record) -> Record:
         record = super()._with_invite(parent, record)
@@ -356,7 +356,7 @@ def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str)
         world.owner.issue(Revocation(invites=(SECOND_INVITE,)))
     world.run(until=15.0)
     forger = ForgerWithWitness(world, faulty, attack)
-    forger.expiry = int(EPOCH_S + 12) if invite == "expired" else NEVER
+    forger.expiry = int(EPOCH_S + 12) if invite == "expired" else NEVER - 1
     forger.begin()
     world.run(until=35.0)
     assert forger.is_followed

@@ -1,0 +1,161 @@
+"""Trials of a new run left alone until its end, with sleeps, hangs and changes of speed.
+
+The first machine is the owner's node, which shares its host with the first peer.
+"""
+
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.simulation import faults, promises
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, STEP_TOKENS, Swarm, Trace
+from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.trial import run_until
+from p2pdiloco.simulation.world import World
+
+OVERSHOOT_MAX = 1.1
+"""The most tokens, counted or not, that may be in all fragments of a final model, as a multiple of
+the run's. Work that a fault has cost one fragment is trained again, and the others get more."""
+RUN_S = (35.0, 60.0)
+"""The time in which the members would train the run without faults."""
+STEP_S = (0.4, 0.8)
+FAULTS_FROM_S = 10.0
+OUTAGE_S = (5.0, 120.0)
+"""An outage may end within a round, or outlast the run and the others' wait at its end."""
+FACTORS = (2, 5, 20, 100)
+END_S = 900.0
+"""Time allowed from the last fault until the end. A faster lone member may wait for ten minutes."""
+WATCH_S = 2.0
+
+Schedule = Iterator[tuple[float, faults.Fault]]
+
+
+def run_night_trial(seed: int, trace: Trace | None = None) -> World:
+    """Runs a trial and returns the world at its end, or raises PromiseBroken."""
+    rng = random.Random(seed)
+    steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choice((2, 2, 2, 3, 3, 4)))]
+    steps_s[rng.randrange(len(steps_s))] *= rng.choice((1, 1, 1 / 4, 20, 40))
+    world = new_night(seed, steps_s, run_s := rng.uniform(*RUN_S), trace)
+    world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} night"
+    own, *friends, first_peer = world.machines
+    hosts = [(own, first_peer), *((name,) for name in friends)]
+    schedule = [each for host in hosts for each in _outages(rng, host, run_s)]
+    schedule += [each for name, *_ in hosts for each in _speed_changes(rng, name, run_s)]
+    world.start_all()
+    calm_from = max(inflict(world, schedule), 2 * run_s)
+    world.at(calm_from, partial(_hurry, world))
+    end_night(world, calm_from + END_S, friends_serve=rng.random() < 0.7)
+    return world
+
+
+def new_night(
+    seed: int, steps_s: Sequence[float], run_s: float, trace: Trace | None = None
+) -> World:
+    """Returns a world in which nothing has started, with members of these step times."""
+    rng = random.Random(f"night {seed}")
+    swarm = Swarm(
+        num_machines=len(steps_s),
+        links=rng.choice((HALL_LINKS, HOME_LINKS)),
+        state_bytes=400_000,
+        wait_for=len(steps_s),
+        has_observer=True,
+    ).with_defaults(rng.choice((1_000_000, 30_000_000)))
+    step_tokens = rng.choice((STEP_TOKENS // 4, STEP_TOKENS))
+    end_tokens = int(sum(run_s / step_s for step_s in steps_s) * step_tokens)
+    world = World(seed, replace(swarm, end_tokens=end_tokens), trace)
+    for machine, step_s in zip(world.machines.values(), steps_s, strict=False):
+        machine.learner.step_s, machine.learner.tokens_per_step = step_s, step_tokens
+    next(iter(world.machines.values())).is_owners = True
+    _watch(world)
+    return world
+
+
+def end_night(world: World, limit: float, friends_serve: bool = True) -> None:
+    """Runs until the end, and checks the final models. Friends who finish without the owner go on
+    serving theirs, or else switch their machines off."""
+    if friends_serve:
+        _serve(world)
+    run_until(world, limit, partial(_has_ended, world))
+    first_peer = world.machines[GENESIS_DONOR]
+    friends = (m for m in world.machines.values() if not (m.is_owners or m.is_observer))
+    models = [m.replica if m.node else world.final_models[m.name] for m in friends]
+    if first_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
+        raise world.checkers.broken(GENESIS_DONOR, "no friend has its model, and it is not told")
+    for machine in world.machines.values():
+        check_overshoot(world, machine)
+
+
+def check_overshoot(world: World, machine: Machine) -> None:
+    """Checks the tokens that have gone into the model which the machine holds, or last held."""
+    assert world.swarm.end_tokens
+    by_state = {record.state_digest: record for record in world.records.values()}
+    heads = (by_state.get(state.digest) if state else None for state in machine.replica)
+    tokens = min(sum(r.tokens + r.discounted for r in world.checkers.chain_of(h)) for h in heads)
+    share, what = tokens / world.swarm.end_tokens, "times the run's tokens are in its model"
+    world.checkers.hold(machine.name, promises.at_most(what, share, OVERSHOOT_MAX))
+
+
+def _outages(rng: random.Random, host: Sequence[PeerId], run_s: float) -> Schedule:
+    """Draws one host's outages, one after the other. Its first node has the learner."""
+    at = FAULTS_FROM_S
+    for _ in range(rng.choice((0, 1, 1, 2))):
+        at += rng.uniform(1, run_s)
+        duration_s = rng.uniform(*OUTAGE_S)
+        kind = rng.choices((faults.Sleep, faults.Hang, faults.Crash, faults.Leave), (3, 3, 1, 1))[0]
+        stops_clock = rng.random() < 0.5
+        for name in host:
+            sleep = faults.Sleep(name, duration_s, stops_clock)
+            yield at, sleep if kind is faults.Sleep else kind(name, duration_s)
+        at += duration_s
+
+
+def _speed_changes(rng: random.Random, name: PeerId, run_s: float) -> Schedule:
+    if rng.random() < 0.6:
+        factor = rng.choice(FACTORS) ** rng.choice((1, -1))
+        change = faults.SpeedChange(name, rng.uniform(*OUTAGE_S), factor)
+        yield rng.uniform(FAULTS_FROM_S, run_s), change
+
+
+def _hurry(world: World) -> None:
+    """Gives a slow member the usual speed, since it may have the rest of the run to itself."""
+    for machine in world.machines.values():
+        machine.learner.step_s = min(machine.learner.step_s, max(STEP_S))
+
+
+def _watch(world: World) -> None:
+    """Checks that nobody refuses work, since all are honest. Also corrects the wall clocks."""
+    world.at(world.now + WATCH_S, partial(_watch, world))
+    for machine in world.up:
+        world.checkers.hold(machine.name, world.node(machine.name).state.trial.refusal)
+        if world.now % (10 * WATCH_S) == 0:
+            world.read_clock(machine)
+
+
+def _serve(world: World) -> None:
+    world.at(world.now + WATCH_S, partial(_serve, world))
+    for machine in world.machines.values():
+        if not (machine.node or machine.is_owners or machine.only_serves):
+            model = world.final_models.get(machine.name)
+            if model and model != world.machines[GENESIS_DONOR].replica:
+                machine.only_serves = True
+                world.start(machine)
+
+
+def _has_ended(world: World) -> None:
+    """Checks that all have finished, or say whom they wait for, and that the owner and those who
+    still serve agree."""
+    for machine in world.machines.values():
+        ending = machine.node.ending if machine.node else None
+        if ending is None:
+            is_done = machine.name in world.final_models and not machine.only_serves
+        else:
+            is_done = machine.answers and bool(ending.is_finished or ending.awaited)
+        if not is_done:
+            why = ending.explanation if ending else "it is down"
+            raise world.checkers.broken(machine.name, f"it does not finish: {why or 'it trains'}")
+        if machine.only_serves and machine.replica != world.machines[GENESIS_DONOR].replica:
+            raise world.checkers.broken(machine.name, "it serves another model than the owner's")

@@ -1,0 +1,78 @@
+"""Rests the learner, and defers a lone merge, so that all of an honest member's tokens count.
+
+Tokens beyond the bounds of `merge_limits.py` and `speeds.py` would enter the model uncounted, and
+the run would train past its end. They are still discounted in a run without an end, and where the
+learner cannot be made to rest.
+"""
+
+import math
+
+from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.merge_limits import member_steps_limit, steps_limit
+from p2pdiloco.strategies.quorum.round import Round
+from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.trust import is_lone
+
+EXPLANATION = (
+    "pausing at times until a second member is here, because this machine has become much faster "
+    "than the others have seen it"
+)
+
+
+def tokens_left(node: QuorumState) -> float:
+    """Returns what the learner may train before it has to wait for a merge."""
+    if node.deferrals:
+        return 0.0
+    if not (node.config.is_robust and node.config.features.merges_when_resting):
+        return math.inf
+    unfinished = (r for r in node.registers if not node.has_reached_end(r))
+    return min((_room(node, register) for register in unfinished), default=math.inf)
+
+
+def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
+    """Whether to give up a round whose contributions are pulled, and to open it again later."""
+    if round_.upstream or not (_may_wait(node, register) and is_lone(node, round_)):
+        return False
+    tokens = sum(got.tokens for got in round_.pulled.values())
+    if _counts(node, register, tokens):
+        return False
+    node.deferrals[register.index] = Deferral(round_.parent, tokens)
+    return True
+
+
+def review(node: QuorumState) -> None:
+    """Ends the deferrals that are void, and marks those that are due; once per heartbeat."""
+    for fragment, deferral in list(node.deferrals.items()):
+        register, own = node.registers[fragment], node.invite_of(node.me)
+        if deferral.parent != node.heads[fragment].digest or not _may_wait(node, register):
+            del node.deferrals[fragment]
+            continue
+        has_witness = any(invite != own and h.step_s for invite, h in node.merge_partners())
+        tokens = max(deferral.tokens, node.ledger.pending[fragment])
+        deferral.is_due = has_witness or _counts(node, register, tokens)
+
+
+def _room(node: QuorumState, register: QuorumRegister) -> float:
+    """Returns how many more of our tokens the next merge can count, if it is like the last."""
+    head, config = register.chain.head if register.chain else None, node.config
+    if head and head.groups:
+        return math.inf
+    parts = head.contributors if head else (Contributor(node.me, 1, 1),)
+    share = max(1 / len(parts), head.counted_tokens_of(node.me) / head.tokens) if head else 1.0
+    steps = share * steps_limit(head, parts, config, False)
+    most = min(steps, member_steps_limit(parts, config, False)) * config.step_tokens_max
+    offered = min(most, register.offer.tokens) if register.offer else 0
+    return most + offered - node.ledger.pending[register.index]
+
+
+def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
+    config = node.config
+    can_rest = config.has_held_out and not (config.rolls_out or node.learner.batches_tag)
+    is_bounded = config.by_invite and node.end_tokens is not None and not node.is_ending
+    return can_rest and is_bounded and node.local_steps(register) > 0
+
+
+def _counts(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:
+    assert register.chain
+    most = node.speeds.allowance(node, register.chain)
+    return most is None or tokens <= most

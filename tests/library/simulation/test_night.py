@@ -1,0 +1,120 @@
+"""Whatever happens to the members' speeds, a run trains its tokens and refuses no honest work."""
+
+from dataclasses import replace
+
+import pytest
+from seeds import seeds
+
+from p2pdiloco.simulation.faults import Crash, Hang
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, run_night_trial
+from p2pdiloco.simulation.runtime import GENESIS_DONOR
+from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.takeover import ATTACKS, Forger
+from p2pdiloco.simulation.world import World
+
+EXHAUSTIVE = pytest.mark.exhaustive
+
+
+def evening(
+    steps_s: tuple[float, float] = (2.0, 2.0), run_s: float = 200.0, rules: str = "0.5"
+) -> tuple[World, Machine, Machine]:
+    """The owner's node and a friend have made their first merges."""
+    world = new_night(1, steps_s, run_s)
+    world.swarm = replace(world.swarm, adaptive=replace(world.swarm.adaptive, rules=rules))
+    own, friend, _ = world.machines.values()
+    world.start_all()
+    world.run(until=40.0)
+    return world, own, friend
+
+
+def trains_the_run(world: World, within_s: float) -> None:
+    """Checks all that the learners train, merged or not, until the first peer has the end."""
+    deadline = world.now + within_s
+    while not world.node(GENESIS_DONOR).state.end.is_drained:
+        assert world.now < deadline, "the run has not ended"
+        world.run(world.now + 1)
+    learners = [machine.learner for machine in world.machines.values()]
+    trained = sum(learner.steps_total * learner.tokens_per_step for learner in learners)
+    assert 1 <= trained / world.swarm.end_tokens <= OVERSHOOT_MAX
+
+
+@pytest.mark.parametrize("seed", seeds(60, quick=4))
+def test_a_night_of_drawn_faults_keeps_the_promises(seed: int) -> None:
+    run_night_trial(seed)
+
+
+@pytest.mark.parametrize("factor", [2, 100])
+def test_the_owners_node_goes_on_alone_at_any_speed(factor: int) -> None:
+    world, own, friend = evening()
+    world.leave(friend)
+    own.learner.step_s /= factor
+    trains_the_run(world, within_s=30 + 350 / factor)
+    world.start(friend)
+    end_night(world, world.now + 100)
+
+
+@pytest.mark.parametrize("rules", ["0.5", pytest.param("0.4", marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("factor", [3, 100])
+def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rules) -> None:
+    world, own, friend = evening(rules=rules)
+    world.leave(own)
+    friend.learner.step_s /= factor
+    trains_the_run(world, within_s=260)
+
+
+def test_it_waits_for_little_more_than_ten_minutes() -> None:
+    world, own, friend = evening(run_s=2000.0)
+    world.leave(own)
+    friend.learner.step_s /= 50
+    trains_the_run(world, within_s=700)
+
+
+def test_it_says_why_and_goes_on_when_a_second_member_is_back() -> None:
+    world, own, friend = evening(run_s=1000.0)
+    world.leave(own)
+    friend.learner.step_s /= 100
+    world.run(until=60.0)
+    assert "much faster" in friend.node.strategy.describe_alone()
+    world.start(own)
+    trains_the_run(world, within_s=120)
+
+
+def test_it_remembers_its_witnessed_speed_when_the_records_are_gone() -> None:
+    world, own, friend = evening()
+    world.leave(own)
+    world.run(until=100.0)
+    for log in friend.disk.fragments:
+        log.records.clear()
+    friend.learner.step_s /= 20
+    inflict(world, [(world.now, Crash(friend.name, 1.0))])
+    trains_the_run(world, within_s=200)
+
+
+@pytest.mark.parametrize("factor", [1 / 100, 1 / 5, 5, 100])
+@pytest.mark.parametrize("who", [0, pytest.param(1, marks=EXHAUSTIVE)])
+def test_a_member_may_change_its_speed_in_company(who: int, factor: float) -> None:
+    world, *members = evening(run_s=100.0 * max(1, factor / 5))
+    members[who].learner.step_s /= factor
+    trains_the_run(world, within_s=300)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bool) -> None:
+    world, own, friend = evening((1.0, 1.0) if hangs else (15.0, 0.5), run_s=100.0)
+    inflict(world, [(world.now, Hang(own.name, 1000.0))] * hangs)
+    friend.learner.step_s /= 4
+    trains_the_run(world, within_s=200)
+    assert not any(record.discounted for record in world.records.values())
+
+
+def test_the_owners_lone_work_allows_no_false_speed_after_it() -> None:
+    world, own, friend = evening(run_s=5000.0)
+    world.leave(friend)
+    own.learner.step_s /= 5
+    world.run(until=60.0)
+    world.leave(own)
+    world.start(friend)
+    world.at(80.0, Forger(world, friend, ATTACKS[2]).begin)
+    with pytest.raises(AssertionError, match="its speed allows"):
+        world.run(until=100.0)
