@@ -95,13 +95,13 @@ def train(found: JsonObject, work: Path, steps: int) -> RunSpec:
         wait_until("the steps", lambda: _mean_steps(nodes) >= steps, TIMEOUT_S)
         statuses = {node.name: node.get() for node in nodes}
         found["members"] = {name: _member(first.spec, each) for name, each in statuses.items()}
-        found["loss_before"] = statuses[MEMBERS[0]]["held_out_per_token_curve"][0][1]
         command(found, "finish", "--dir", first.directory)
         wait_until("the end", lambda: "the run is finished" in first.words(), TIMEOUT_S)
         end = first.get()
         scores = end["overview"]["evaluation"]
         if scores["problem"]:
             raise RuntimeError(f"the first peer has no final score: {scores['problem']}")
+        found["loss_before"] = scores["base_loss"]
         found["loss_after"], found["num_merges"] = scores["loss"], end["merges_total"]
         first.leave()
         return first.spec

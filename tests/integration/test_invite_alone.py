@@ -50,7 +50,7 @@ def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
     bert = stepped(swarm.join("bert", "--micro-batch", "2", "--gradient-checkpointing", "on"))
     bert.until("a merge of both", lambda s: any(len(r["contributors"]) == 2 for r in s["rounds"]))
     settle_on_one_lineage([anna, bert])
-    assert anna.get()["held_out_per_token_curve"][0][0] == 0
+    assert all(step for step, _ in anna.get()["held_out_per_token_curve"]), "it trains first"
     told = "\n".join(summary(bert.get()))
     assert "micro-batches of 2, gradient checkpointing on" in told and "from peers" in told
     run("export", swarm.root / "out", "--from", bert.directory)

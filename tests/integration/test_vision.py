@@ -233,7 +233,7 @@ def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_mer
     tmp_path: Path,
 ) -> None:
     spec, photos, peer = tmp_path / "run.toml", write_photos(tmp_path / "photos"), tmp_path / "peer"
-    options = ["--data", str(photos), "--preset", "tiny-resnet", "--end-tokens", "1500"]
+    options = ["--data", str(photos), "--preset", "tiny-resnet", "--end-tokens", "4000"]
     assert main(["new", str(spec), *options]) == 0
     where = ["--dir", str(peer), "--listen", "127.0.0.1", "--port", "0"]
     started: list[Daemon] = [boot := Daemon(peer, ["bootstrap", str(spec), *where])]

@@ -145,8 +145,14 @@ class Evaluator:
         has_jumped = newest and newest.epoch == epoch and newest.loss > most
         return jump(loss=newest.loss) if newest and has_jumped else None
 
-    async def run(self, score: Score, must_wait: Callable[[], bool] = lambda: False) -> None:
-        """Scores the base, new models within the duty cycle, and the final one at once."""
+    async def run(
+        self,
+        score: Score,
+        must_wait: Callable[[], bool] = lambda: False,
+        uses_learner: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Scores the base, new models within the duty cycle, and the final one at once. A
+        learner trains first, and scores the base along with the first model."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
         awaits_base = self._scores.base is None
@@ -160,6 +166,8 @@ class Evaluator:
             if must_wait() and not self._is_finished:  # waiting must not count as scoring
                 due_at = min(due_at, now() + PAUSE_MIN_S)  # the next scorer has its own speed
                 continue
+            if uses_learner() and not self._node.strategy.tokens_merged:
+                due_at = now() + PAUSE_MIN_S
             is_final = self._is_finished and not self.is_up_to_date
             is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
             states = self._unscored()
@@ -169,7 +177,7 @@ class Evaluator:
                 started = now()
                 await self._evaluate(states, score)
                 due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
-            elif awaits_base and self._is_under_way():
+            elif awaits_base and not uses_learner() and self._is_under_way():
                 awaits_base = False  # after a failure, it goes with the next model
                 await self._evaluate_base(score)
 

@@ -178,7 +178,9 @@ class Observer:
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
         if not self.why_unscored:
             background["evaluation"] = self._evaluator.run(
-                self._scorer.examine, must_wait=lambda: learner.presence is Presence.EXPECTED
+                self._scorer.examine,
+                must_wait=lambda: learner.presence is Presence.EXPECTED,
+                uses_learner=lambda: learner.presence is Presence.READY,
             )
         return background
 

@@ -77,13 +77,13 @@ class LearnerProcess:
         self._after_step, self._configure = after_step, configure
         self._evaluation_wanted = evaluates_first
         self._incoming_model: messages.ScoreIncoming | None = None
-        self._evaluated_at = clock()
+        self._evaluated_at = math.inf
         self._evaluated_step = trainer.num_steps
         self._next_evaluation = clock()
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
         budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
         self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, budgeted_s)
-        self._next_checkpoint = clock() + self._checkpoint_period_s
+        self._next_checkpoint = math.inf
         self._steps = Stopwatch(clock, queued)
         self._stalls = Stopwatch(clock, queued)
 
@@ -229,6 +229,9 @@ class LearnerProcess:
             )
 
     def _step(self) -> None:
+        if not self._has_stepped:  # the wait for the start makes nothing due
+            self._evaluated_at = self._clock()
+            self._next_checkpoint = self._evaluated_at + self._checkpoint_period_s
         self._announce(Activity.TRAINING if self._has_stepped else Activity.FIRST_STEP)
         self._is_idle, self._has_stepped = False, True
         with self._steps.running():

@@ -197,7 +197,8 @@ def _lead(
         queued=queued_clock(),
         shares=trainer.shares if isinstance(trainer, RlLoop) else None,
         after_step=changes.report,
-        evaluates_first=trainer.num_steps == 0,  # a restarted learner gets back to work first
+        # Nobody else can score the base on a member's own data.
+        evaluates_first=trainer.num_steps == 0 and local.spec.data.source == "own",
         write_limit=start.write_limit,
         configure=on_settings,
     )

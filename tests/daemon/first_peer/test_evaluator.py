@@ -60,7 +60,7 @@ class Run:
         self.num_scores = 0
         self.finishes_meanwhile = False
         self.members: list[tuple[None, SimpleNamespace]] = []
-        self.num_base_scores = 0
+        self.num_base_scores, self.uses_learner = 0, False
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
 
@@ -79,7 +79,9 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                work = evaluator.run(self._score, lambda: self.is_learner_starting)
+                work = evaluator.run(
+                    self._score, lambda: self.is_learner_starting, lambda: self.uses_learner
+                )
                 running = tasks.create_task(work)
                 for loss in losses:
                     if loss is not None:
@@ -321,3 +323,13 @@ def test_a_diverged_model_is_not_compared(run: Run) -> None:
     status = run.follow([float("inf")]).status()
     assert status.problem == "the evaluation failed: its loss is inf"
     assert not status.comparison and not status.samples
+
+
+def test_the_owners_learner_trains_first_and_the_result_still_has_the_base(run: Run) -> None:
+    run.members, run.uses_learner = [(None, SimpleNamespace(step_s=1))], True
+    run.follow([None, None, 3], every_s=PAUSE_MIN_S - 5)
+    assert run.num_scores == 0
+    run.node.condition = Condition.FINISHED
+    status = run.follow([2]).status()
+    assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
+    assert status.samples == SAMPLES

@@ -580,3 +580,9 @@ def test_a_waiting_learner_keeps_reporting(
     monkeypatch.setattr(LearnerSocket, "wait", wait)
     scene.run({0: commands, 4: [Stop()]})
     assert scene.activities.count("WAITING") == 4 and max(timeouts_s) <= 5
+
+
+def test_after_a_long_wait_for_the_start_it_trains_at_once(scene: Scene) -> None:
+    scene.clock.now += 3600
+    scene.run({0: BOTH, 3: [Stop()]})
+    assert scene.activities == ["WAITING", "FIRST_STEP", "TRAINING"]
