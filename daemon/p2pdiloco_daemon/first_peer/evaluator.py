@@ -36,8 +36,9 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
-DUTY_CYCLE = 0.05
-"""The share of the time that scores take, in a child with its start or in a learner."""
+DUTY_CYCLE = 0.03
+"""The share of the time that scores take, in a child with its start or in a learner. It leaves
+that learner a part of `learner.loop.EVALUATION_SHARE_MAX` for its own."""
 PAUSE_MIN_S = 60.0
 """The shortest time between two scores, and before the first."""
 LOOK_S = 1.0

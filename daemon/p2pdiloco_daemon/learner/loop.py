@@ -37,8 +37,9 @@ CHECKPOINT_SHARE_MAX = 0.02
 EVALUATION_AGE_S = 120.0
 """With slow steps, an evaluation is due after this long, however few there were."""
 
-EVALUATION_SHARE_MAX = 0.05
-"""The fraction of time that scheduled evaluations may take, whatever their interval."""
+EVALUATION_SHARE_MAX = 0.04
+"""The fraction of time for all scores. Scheduled evaluations get what the first peer's scores and
+the checks of lone work leave."""
 
 
 class LearnerProcess:
@@ -186,6 +187,7 @@ class LearnerProcess:
             return
         wants_answers, self._incoming_model = self._incoming_model.wants_answers, None
         self._announce(Activity.SCORING)
+        started = self._clock()
         scored = messages.IncomingScored(math.nan, was_scored=False)
         self._server.swap_with_incoming()
         if not wants_answers and (score := self._evaluator.score()):
@@ -194,6 +196,11 @@ class LearnerProcess:
             scored = messages.IncomingScored(math.nan, True, answers=json.dumps(answers))
         self._server.swap_with_incoming()
         self._control.post(scored)
+        self._put_off_evaluation(started, self._clock())
+
+    def _put_off_evaluation(self, started: float, ended: float) -> None:
+        earned_in_s = (ended - started) / EVALUATION_SHARE_MAX
+        self._next_evaluation = max(self._next_evaluation, started) + earned_in_s
 
     def _evaluate_if_due(self) -> None:
         """Evaluates if requested or due. This does not count as a stall."""
@@ -211,8 +218,7 @@ class LearnerProcess:
         started = self._clock()
         score, predictions = self._evaluator.score(), self._evaluator.predictions()
         ended = self._clock()
-        if not self._evaluation_wanted:  # the one at the start does not put off the next
-            self._next_evaluation = ended + (ended - started) * (1 / EVALUATION_SHARE_MAX - 1)
+        self._put_off_evaluation(started, ended)
         self._evaluation_wanted = False
         self._evaluated_step, self._evaluated_at = self._trainer.num_steps, ended
         if score is not None:

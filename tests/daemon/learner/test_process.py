@@ -586,3 +586,24 @@ def test_after_a_long_wait_for_the_start_it_trains_at_once(scene: Scene) -> None
     scene.clock.now += 3600
     scene.run({0: BOTH, 3: [Stop()]})
     assert scene.activities == ["WAITING", "FIRST_STEP", "TRAINING"]
+
+
+def test_scores_for_the_first_peer_and_its_own_share_one_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def score(_: FakeJudge) -> Score:
+        scene.clock.now += 12
+        return Score(1.0, 1.0)
+
+    def step(number: int) -> None:
+        scene.clock.now += 6
+        scene._speak(number)
+
+    monkeypatch.setattr(FakeJudge, "score", score)
+    scene = Scene(look_s=0.0)
+    scene.trainer.after_step = step
+    asked = {number: [messages.ScoreIncoming()] for number in range(10, 600, 65)}
+    heard = scene.run({0: BOTH, **asked, 600: [Stop()]})
+    scene.close()
+    assert any(isinstance(each, Evaluated) for each in heard)
+    assert 0.95 * (scene.clock.now - 100) < 600 * 6
