@@ -245,12 +245,13 @@ class RolloutProcess:
         }
         is_first = self._engine.version == NO_VERSION
         self._with_room(partial(self._engine.swap, weights, command.version))
+        swap_s = self._clock() - started  # which sets the pause before the next one
         if is_first:
             self._with_room(self._engine.calibrate)
         if self._turns is not None:
             self._turns.policy_changed()
         self._report_speeds()
-        self._control.post(Installed(command.version, self._clock() - started))
+        self._control.post(Installed(command.version, swap_s))
 
     def _step(self) -> None:
         started, engine_s = self._clock(), self._engine.busy_s

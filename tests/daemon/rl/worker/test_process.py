@@ -294,3 +294,13 @@ def test_a_step_that_runs_out_of_memory_is_repeated_with_less(
     messages = stage.play(submit(2))
     assert tokens(messages) == wanted
     assert Noted("the rollout worker ran out of memory, and now takes less") in messages
+
+
+def test_the_calibration_does_not_count_as_the_time_of_an_install(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spent_s: list[float] = []
+    calibrate = stage.engine.calibrate
+    monkeypatch.setattr(stage._process, "_clock", lambda: sum(spent_s, 0.0))
+    monkeypatch.setattr(stage.engine, "calibrate", lambda: (calibrate(), spent_s.append(30.0)))
+    assert stage.play(stage.weights()) == [Installed(7, 0.0)] and spent_s
