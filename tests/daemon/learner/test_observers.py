@@ -14,7 +14,7 @@ from p2pdiloco.models.fit import Fit
 from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner import heartbeat, messages
 from p2pdiloco_daemon.learner.control import LearnerSocket, MessageReader
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
 from p2pdiloco_daemon.learner.report import LearnerReport
@@ -85,3 +85,12 @@ def test_each_change_of_the_fit_and_each_remark_is_told_once(scene: Scene) -> No
         (1, "a step ran out of memory"),
         (2, "there is memory for it again"),
     ]
+
+
+def test_a_slow_score_reports_after_its_layers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.0)
+    model, beats = torch.nn.Sequential(torch.nn.ReLU(), torch.nn.ReLU()), []
+    with heartbeat.heartbeats(lambda: beats.append(True)):
+        model(torch.zeros(1))
+    model(torch.zeros(1))
+    assert len(beats) == 3
