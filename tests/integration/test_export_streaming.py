@@ -172,3 +172,16 @@ def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
         *("ollama", "create", "a-q4_k_m", "-f", str(modelfile)),
     ]
     assert modelfile.read_text() == (out / "Modelfile").read_text().replace("-f16.", "-q4_k_m.")
+
+
+def test_train_exports_without_a_score_after_its_scorer_has_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def call(command: list[str]) -> int:
+        return 0 if "--no-evaluate" in command else 1
+
+    monkeypatch.setattr(train_export, "_call", call)
+    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: ([str(tmp_path)], ""))
+    final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
+    asyncio.run(final.write(may_score=False))
+    assert final.exit_code == 0

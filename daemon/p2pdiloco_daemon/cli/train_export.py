@@ -56,8 +56,10 @@ class FinalExport:
                 "place with --out"
             ) from error
 
-    async def write(self) -> None:
+    async def write(self, may_score: bool = True) -> None:
         words, closing = await asyncio.to_thread(self._prepare)
+        if words and not may_score:
+            words = ["--no-evaluate", *words]
         with queuing_children():
             code = await _call(cli_command("export", *words)) if words else 0
         if code and await asyncio.to_thread(Path(words[-1], "README.md").exists):

@@ -32,7 +32,8 @@ class OwnPart:
 
     directory: Path
     words: Sequence[str]
-    export: Callable[[], Awaitable[None]]
+    export: Callable[[bool], Awaitable[None]]
+    """Takes whether it may score. Where the first peer could not, it might hang in the same way."""
     stays: bool
     insists: bool
     """Whether the owner has said how to train here, so that a node that cannot is an error."""
@@ -43,7 +44,7 @@ class OwnPart:
             await self._train_to_the_end(peer, observer)
         elif not await self._train_without_observer(peer):
             return
-        await self.export()
+        await self.export(not (observer and observer.evaluation().problem))
         if self.stays:
             peer.options.say("the page stays up, and late members are served, until Ctrl-C")
             await asyncio.Event().wait()
