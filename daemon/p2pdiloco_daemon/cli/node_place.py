@@ -16,11 +16,11 @@ from p2pdiloco_daemon.storage.directories import (
     used_node_directories,
 )
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
 
 
 def place_for_member(invite: Invite) -> Path:
-    """Returns the node that has this invite, else a stopped one, else a new one.
+    """Returns the node that has this invite, else a stopped or finished one, else a new one.
 
     A new invite usually replaces the earlier one. Beside `train` it is another person's, so there
     it takes over no node. The invites of a run that is open to anybody are all alike.
@@ -33,7 +33,7 @@ def place_for_member(invite: Invite) -> Path:
             return path
     if owners_node(invite.run_id):
         candidates = (path for path in candidates if _invite_in(path) is None)
-    return next(path for path in candidates if not is_in_use(path))
+    return next(path for path in candidates if is_undelivered(path) or not is_in_use(path))
 
 
 def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:

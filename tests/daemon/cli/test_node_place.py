@@ -17,6 +17,7 @@ from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.cli.node_place import reserve_for_owner
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.storage.directories import node_directory
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 
 RUN = SavedRun.named("chats")
 RUN_ID = RUN.signed.run_id
@@ -72,6 +73,15 @@ def test_two_that_choose_at_the_same_moment_both_start() -> None:
 
 def test_a_new_invite_goes_on_with_a_stopped_node() -> None:
     assert start_and_stop("anna") == start_and_stop("bert") == node_directory(RUN_ID)
+
+
+def test_a_new_invite_is_for_the_node_that_still_serves_the_final_model() -> None:
+    with ExitStack() as running:
+        undelivered = start(running, "anna") / UNDELIVERED_FILE
+        undelivered.parent.mkdir()
+        undelivered.touch()
+        with pytest.raises(DirectoryInUseError):
+            start(running, "bert")
 
 
 def test_beside_train_a_stopped_node_stays_its_members() -> None:
