@@ -209,8 +209,7 @@ def _page_socket(arguments: argparse.Namespace) -> socket.socket:
         return listen_for_page(arguments.port)
     with suppress(UserError):
         return listen_for_page(arguments.port)
-    level = logging.INFO if arguments.port == STATUS_PORT else logging.WARNING
-    logger.log(level, "port %d is taken, so the status page gets a free one", arguments.port)
+    logger.warning("port %d is taken, so the status page gets a free one", arguments.port)
     return listen_for_page(0)
 
 
