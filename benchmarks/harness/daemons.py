@@ -26,6 +26,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
+from p2pdiloco_daemon.node.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
@@ -146,6 +147,8 @@ class Daemon:
     def end(self) -> None:
         """Kills whatever is left of it."""
         self.kill()
+        if has_lease(self.directory):  # it has left a process that serves the final model
+            revoke_lease(self.directory)
         for child in self.orphans():
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()

@@ -1,9 +1,11 @@
 """The final model reaches an owner who was offline at the end, whoever comes back first."""
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
 from benchmarks.harness.daemons import (
@@ -12,11 +14,13 @@ from benchmarks.harness.daemons import (
     Daemon,
     NodeProcess,
     free_port,
+    is_running,
     wait_until,
 )
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.node.delivery_lease import revoke_lease
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from tests.integration.test_first_peer_run import exported, finished, tokens_merged
 
@@ -64,6 +68,8 @@ def test_the_final_model_reaches_the_owner(
         again = start_as_service(node, stack)
         wait_until("its own end", lambda: "no other node could confirm" in again.words())
         assert again.is_alive and len(again.children()) == 1, "p2pd, and no learner"
+    else:
+        revoke_lease(node.directory)
     stack.callback((first := BootstrapProcess(tmp_path, port=port, spec=ENDING)).end)
     if comes_first == "owner":
         again = start_as_service(node, stack)
@@ -78,11 +84,32 @@ def test_the_final_model_reaches_the_owner(
     assert "so it is not started" in node.words()
 
 
+@pytest.mark.parametrize("cause", ["delivered", "leave", "the run goes on"])
+def test_join_exits_and_a_process_without_a_learner_serves_on(
+    cause: str, tmp_path: Path, stack: ExitStack
+) -> None:
+    node = finish_without_first_peer(tmp_path, port := free_port(), stack)
+    server = psutil.Process(int(re.findall(r"process (\d+) serves .* 24 h", node.words())[0]))
+    wait_until("its page", lambda: tokens_merged(node))
+    (p2pd,) = server.children(recursive=True)
+    if cause == "the run goes on":
+        assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
+    if cause == "leave":
+        assert main(["leave", "--dir", str(node.directory)]) == 0
+    else:
+        stack.callback((first := BootstrapProcess(tmp_path, port=port, spec=ENDING)).end)
+    wait_until("its exit", lambda: not (is_running(server) or is_running(p2pd)))
+    if cause == "delivered":
+        first.line_starting("the final model")
+        assert exported(first.directory, tmp_path / "a") == exported(node.directory, tmp_path / "b")
+
+
 def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: ExitStack) -> None:
     node = finish_without_first_peer(tmp_path, port := free_port(), stack)
     assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
-    stack.callback(BootstrapProcess(tmp_path, port=port, spec=ENDING).end)
     again = start_as_service(node, stack)
+    again.line_starting("taking over")
+    stack.callback(BootstrapProcess(tmp_path, port=port, spec=ENDING).end)
     wait_until("a new start", lambda: "starts anew to train" in again.words())
     wait_until("a learner", lambda: len(again.daemon().children()) > 2)
     assert not is_undelivered(node.directory)

@@ -77,7 +77,7 @@ def standing_of(peer: LocalPeer, run: LocalRun) -> Standing:
         unit=spec.traits.unit,
         end_tokens=end,
         is_at_end=is_at_end,
-        is_final=is_at_end and _has_finished(peer),
+        is_final=is_at_end and _has_finished(peer) and not _may_have_missed_the_end(peer, run),
     )
 
 
@@ -131,9 +131,19 @@ def _readable(run: LocalRun) -> list[Standing]:
     return standings
 
 
-def _rank(standing: Standing) -> tuple[bool, int, bool, int]:
-    """A rollback and the run's end outrank merges, which a node may have made alone."""
-    return standing.has_model, standing.epoch, standing.is_final, standing.num_merges
+def _rank(standing: Standing) -> tuple[bool, int, bool, bool, int]:
+    """A rollback, the run's end and the seal outrank merges, which a node may have made alone."""
+    is_sealed = standing.is_final and not standing.peer.is_node
+    return standing.has_model, standing.epoch, standing.is_final, is_sealed, standing.num_merges
+
+
+def _may_have_missed_the_end(peer: LocalPeer, run: LocalRun) -> bool:
+    """Whether this is the owner's node, and none of its partners has confirmed its model."""
+    if peer.is_node and run.peer(Need.FIRST_PEER):
+        with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+            core = json.loads((peer.directory / "node.json").read_bytes())["core"]
+            return "partners" in core and "confirmed" not in core
+    return False
 
 
 def _has_finished(peer: LocalPeer) -> bool:

@@ -4,6 +4,7 @@ These are its options; `node_process` carries it out.
 """
 
 import argparse
+from contextlib import suppress
 from functools import partial
 
 from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
@@ -17,6 +18,7 @@ from p2pdiloco_daemon.cli.ports import (
     port_number,
 )
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
+from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, SERVE_HOURS_MAX
 from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -67,6 +69,14 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="when the run is finished, go on serving the final model and the page until Ctrl-C",
     )
     parser.add_argument(
+        "--serve-hours",
+        type=_hours,
+        metavar="HOURS",
+        help="if the run finishes while its owner is away: serve the final model for at most this "
+        f"long, in the background and without a learner; 0 does not (default: {SERVE_HOURS:g})",
+    )
+    parser.add_argument("--serve-until", type=float, help=argparse.SUPPRESS)
+    parser.add_argument(
         "--attach",
         action="store_true",
         help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
@@ -92,6 +102,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--handover-fd", type=int, help=argparse.SUPPRESS
     )  # see `control.inherited`
     parser.set_defaults(run=run, typed=frozenset())
+
+
+def _hours(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) <= SERVE_HOURS_MAX:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"expected 0 to {SERVE_HOURS_MAX} hours, got {text!r}")
 
 
 def own_parser() -> argparse.ArgumentParser:

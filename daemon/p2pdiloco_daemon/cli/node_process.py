@@ -1,6 +1,6 @@
 """The process of `p2pdiloco join`, from its checks to its exit.
 
-    checks -> standby ----> node ----> exit
+    checks -> standby ----> node ----> exit; a new process serves a model that the owner lacks
                  ^           |  pause, or other threads or memory
                  +--- exec --+
 
@@ -12,6 +12,7 @@ import asyncio
 import glob
 import logging
 import os
+import shlex
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -42,7 +43,14 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.requests import after_request
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.node.admission import open_gate
-from p2pdiloco_daemon.node.handover import InheritedFds, hand_over, take_over
+from p2pdiloco_daemon.node.delivery_lease import (
+    SERVE_HOURS,
+    deadline_words,
+    grant_lease,
+    has_lease,
+    revoke_lease,
+)
+from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, take_over
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.directories import (
@@ -52,7 +60,7 @@ from p2pdiloco_daemon.storage.directories import (
 )
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
@@ -72,6 +80,10 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
     if arguments.handover_fd is not None:
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
+        if arguments.serve_until and not is_undelivered(arguments.dir):  # the run goes on
+            if not arguments.unless_ended:
+                return 0  # nothing trains in the background unasked
+            arguments.serve_until = None
     elif claim := _claim(arguments, recall, machine):
         arguments, options_before, inherited, state = claim
     else:
@@ -133,11 +145,13 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
         "dir": arguments.dir,
         "allow-code": arguments.allow_code,
         "supervisor-fd": arguments.supervisor_fd,
+        "serve-until": arguments.serve_until,
     }
     return [
         *(f"--{flag}={value}" for flag, value in named.items() if value is not None),
         *(f"--data={path}" for path in arguments.data or ()),
         *([EVENTS_FLAG] if arguments.events else []),
+        *(["--unless-ended"] if arguments.unless_ended else []),
         *option_words(arguments),
     ]
 
@@ -169,6 +183,10 @@ def _claim_directory(
 ) -> tuple[InheritedFds, ControlState]:
     """Locks the directory, and stores in it what the invite and the options say."""
     directory: Path = arguments.dir
+    if has_lease(directory):
+        if is_in_use(directory):
+            print("taking over from the process that serves the final model", flush=True)
+        revoke_lease(directory)
     if _insists_on_port(arguments):
         require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
@@ -232,6 +250,7 @@ def _standby(
         peer_id=Identity.load_or_create(node_dir.identity_path).peer_id,
         attaches=arguments.attach,
         supervisor_fd=arguments.supervisor_fd,
+        serve_until=arguments.serve_until,
     )
 
 
@@ -246,19 +265,52 @@ def _run_node(
 
     keeps_serving = arguments.stay or arguments.attach
     delivers = is_undelivered(arguments.dir) and not keeps_serving
-    run = run_delivery if delivers else run_node
+    run = partial(run_delivery, until=arguments.serve_until) if delivers else run_node
     # The exec comes before the runner closes, which would wait for downloads in threads.
     with closing(asyncio.Runner()) as runner:
         with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
-            comes_back = runner.run(run(_options(arguments, forkserver), inherited, control))
+            devices = ("cpu",) if delivers else _devices(arguments)  # a look at a GPU takes memory
+            options = _options(arguments, forkserver, devices)
+            comes_back = runner.run(run(options, inherited, control))
         if comes_back:
             start_anew()
+        has_finished = control.state.record.ended == "finished" and not (delivers or keeps_serving)
+        if has_finished and is_undelivered(arguments.dir):
+            _serve_on(arguments, inherited, control.state)
 
 
-def _options(arguments: argparse.Namespace, forkserver: Forkserver | None) -> NodeOptions:
+def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState) -> None:
+    """Serves the final model from a new process, so that this one exits. A service's children end
+    with it, so that stays itself. Another supervisor, or a container, gets just the exit."""
+    hours = SERVE_HOURS if arguments.serve_hours is None else arguments.serve_hours
+    may_detach = arguments.supervisor_fd is None and os.getpid() != 1
+    if not hours or not (may_detach or arguments.unless_ended):
+        return
+    directory, arguments.serve_until = arguments.dir.absolute(), time.time() + 3600 * hours
+    try:
+        grant_lease(directory)
+        if arguments.unless_ended:
+            hand_over(inherited, state, handover_options(arguments))
+        pid = detach(inherited, state, handover_options(arguments))
+    except OSError as error:
+        logger.warning("the final model cannot be served in the background: %s", error)
+        return
+    note_page(directory, inherited.port, pid)
+    with suppress(OSError):  # the terminal is gone
+        print(
+            f"process {pid} serves the final model in the background, without learner or GPU, "
+            f"until the owner has it or for {hours:g} h ({deadline_words(arguments.serve_until)}); "
+            f"to stop it: p2pdiloco leave --dir {shlex.quote(str(directory))}",
+            flush=True,
+        )
+
+
+def _options(
+    arguments: argparse.Namespace, forkserver: Forkserver | None, devices: Sequence[str]
+) -> NodeOptions:
     from p2pdiloco_daemon.learner.device import idle_gpus
 
-    device, *more_devices = _devices(arguments)
+    device, *more_devices = devices
     is_chosen = arguments.device != "auto" or arguments.devices or arguments.attach
     return NodeOptions(
         directory=arguments.dir,

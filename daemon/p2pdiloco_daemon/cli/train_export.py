@@ -3,10 +3,9 @@
 import asyncio
 import os
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import time
 
 from pydantic import BaseModel
 
@@ -29,6 +28,8 @@ class _Note(BaseModel, frozen=True):
     path: str
     merges: tuple[int, int]
     """The last rollback's number, and the merges in the model."""
+    tokens: int | None = None
+    """Tells apart two lineages of as many merges. Releases up to 0.4.0 did not note them."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -40,7 +41,6 @@ class FinalExport:
     out: Path | None
     exit_code: int | None = None
     """None until it has ended."""
-    _started_at: float = field(default_factory=time)
 
     def require_place(self) -> None:
         """Refuses at the start a place that the export would refuse at the end."""
@@ -66,7 +66,7 @@ class FinalExport:
             code = 0  # it has failed while it scored the model, after it had written all
         self.exit_code = 1 if code else 0
         failed = "the model is not exported, but kept; type the same command again to try anew"
-        absent = await asyncio.to_thread(self._absent) if words else []
+        absent = await asyncio.to_thread(self._absent)
         print(failed if code else closing, *absent, sep="\n", flush=True)
 
     def _prepare(self) -> tuple[list[str], str]:
@@ -74,7 +74,8 @@ class FinalExport:
         source = newest_peer(run := run_of(self.directory))
         model, note = standing_of(source, run), read_model(self._note_path, _Note)
         merges, out = (model.epoch, model.num_merges), self.out
-        is_written = note and note.merges == merges and not _is_free(Path(note.path))
+        is_same = note and note.merges == merges and note.tokens in (None, model.tokens)
+        is_written = note and is_same and not _is_free(Path(note.path))
         if note and is_written and (out is None or note.path == str(out.absolute())):
             return [], (
                 f"this run had ended before, and its model is in {note.path}\n"
@@ -84,21 +85,26 @@ class FinalExport:
             filter(_is_free, numbered(out or self.file.with_name(f"{self.file.stem}-model")))
         )
         with logging_store_errors():
-            write_model(self._note_path, _Note(path=str(out.absolute()), merges=merges))
+            write_model(
+                self._note_path, _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
+            )
         again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
         closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
         return [f"--from={source.directory}", "--", str(out)], closing
 
     def _absent(self) -> list[str]:
-        """Returns a line on the members with merged work that have not been heard this time."""
-        names = [
+        """Returns a line on the other members, unless one of them has ended with this model."""
+        members = (read_members(self.directory) or MembersFile()).members
+        others = [each for each in members if each.invite_name != OWNER_INVITE]
+        if any(each.has_final_model for each in others):
+            return []
+        names = dict.fromkeys(
             each.invite_name or each.peer[-ID_CHARS:]
-            for each in (read_members(self.directory) or MembersFile()).members
-            if each.tokens_merged and (each.last_seen or 0.0) < self._started_at
-            if each.invite_name != OWNER_INVITE
-        ]
+            for each in others
+            if each.tokens_merged or each.last_seen
+        )
         line = (
-            f"not seen since this start: {printable(', '.join(names))}. If they trained on "
+            f"not seen with this model: {printable(', '.join(names))}. If they trained on "
             "elsewhere, theirs may be the final model. To fetch it, run `p2pdiloco bootstrap "
             f"{shlex.quote(str(self.file))}` while one of them runs `join`, and export again"
         )

@@ -61,7 +61,8 @@ class MemberRegistry:
         for member in state.membership.members.values():
             if beat := member.heartbeat:
                 self.update(member.peer, name=member.name, num_orders=(beat.orders or (0, 0))[0])
-                self.update(member.peer, wants_credit=beat.wants_credit)
+                agrees = beat.is_drained and beat.heads == state.heads
+                self.update(member.peer, wants_credit=beat.wants_credit, has_final_model=agrees)
             if member.peer in self.entries and member.last_news > float("-inf"):
                 self.update(member.peer, last_seen=started + member.last_news)
         for peer in map(PeerId, {*self.entries, *tokens, *refusals}):

@@ -27,6 +27,8 @@ class MemberEntry(BaseModel, frozen=True):
     admitted_at: float | None = None
     last_seen: float | None = None
     is_alive: bool = False
+    has_final_model: bool = False
+    """Whether its last heartbeat was ready to end with the first peer's model."""
     tokens_merged: int = 0
     contributions_refused: int = 0
     """The number of merge records that list it as refused."""
@@ -66,7 +68,8 @@ class MembersFile(BaseModel, frozen=True):
     num_orders: int = 0
     is_finished: bool = False
     is_confirmed: bool | None = None
-    """Whether a member was seen to end with this model. Releases up to 0.3.0 do not tell."""
+    """Whether a member was seen to end with this model, and none is missing who may hold another.
+    Releases up to 0.3.0 do not tell."""
     members: tuple[MemberEntry, ...] = ()
 
 

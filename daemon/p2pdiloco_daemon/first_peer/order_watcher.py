@@ -50,11 +50,11 @@ class OrderWatcher:
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
             peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
-            if self._observer and self._observer.shell.node.state.awaits_start:
+            if self._observer and self._observer.shell.node.state.pauses_learner:
                 self._observer.shell.post(self._listed(owner_file.invites))
         if self._observer:
             await self._observer.update_registry()
-            peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_confirmed)
+            peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
         peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._warning_once("cannot write the members file"):
             await asyncio.to_thread(self._save, peer.registry.file(is_running))

@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.orders import Start
+from p2pdiloco.protocol.orders import Finish, OrderBody, Start
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.first_peer.own_node import run_own_node
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.system.waiting import first_of
 
 FAREWELL_S = 20.0
 """The longest wait for members to leave, since relayed ones need the first peer until then."""
@@ -54,7 +55,7 @@ class OwnPart:
     async def _train_to_the_end(self, peer: FirstPeer, observer: Observer) -> None:
         async with asyncio.TaskGroup() as tasks:
             training = tasks.create_task(self._train(peer, observer), name="own node")
-            asking = tasks.create_task(_start_at_enter(peer, observer), name="Enter")
+            asking = tasks.create_task(_go_on_at_enter(peer, observer), name="Enter")
             await observer.concluded.wait()
             asking.cancel()
             with suppress(TimeoutError):
@@ -89,20 +90,32 @@ class OwnPart:
         return (await asyncio.to_thread(load_record, self.directory)).ended == "finished"
 
 
-async def _start_at_enter(peer: FirstPeer, observer: Observer) -> None:
-    """Lets the owner give the order of `p2pdiloco start` without a second terminal."""
-    node, loop, entered = observer.shell.node, asyncio.get_running_loop(), asyncio.Event()
-    if not node.state.awaits_start or node.strategy.tokens_merged or not _clear_input():
+async def _go_on_at_enter(peer: FirstPeer, observer: Observer) -> None:
+    """Lets the owner give the orders of `start` and `finish` without a second terminal."""
+    node, options = observer.shell.node, peer.options
+    if node.state.awaits_start and not node.strategy.tokens_merged:
+        await _order_at_enter(options, Start(), lambda: node.state.awaits_start)
+    while True:
+        await _until(lambda: node.ending.awaited)
+        await _order_at_enter(options, Finish(), lambda: node.ending.awaited)
+        await _until(lambda: not node.ending.awaited)
+
+
+async def _order_at_enter(
+    options: FirstPeerOptions, order: OrderBody, waits: Callable[[], object]
+) -> None:
+    loop, entered = asyncio.get_running_loop(), asyncio.Event()
+    if not _clear_input():
         return
-    peer.options.say("press Enter to start without those who are missing")
+    options.say(f"press Enter to {order.kind} without those who are missing")
     loop.add_reader(_STDIN, entered.set)
     try:
-        await entered.wait()
+        await first_of(entered.wait(), _until(lambda: not waits()))
     finally:
         loop.remove_reader(_STDIN)
-    if _clear_input() and node.state.awaits_start:
+    if entered.is_set() and _clear_input() and waits():
         with logging_store_errors():
-            await asyncio.to_thread(_order_start, peer.options)
+            await asyncio.to_thread(_issue, options, order)
 
 
 def _clear_input() -> bool:
@@ -114,12 +127,16 @@ def _clear_input() -> bool:
     return False
 
 
-def _order_start(options: FirstPeerOptions) -> None:
+def _issue(options: FirstPeerOptions, order: OrderBody) -> None:
     with (files := options.owner_files).locked():
-        files.issue(files.orders(), options.owner, Start())
+        files.issue(files.orders(), options.owner, order)
 
 
 async def _members_gone(observer: Observer) -> None:
     node = observer.shell.node.state
-    while node.membership.alive(node.now):  # noqa: ASYNC110 (the core has no event for it)
+    await _until(lambda: not node.membership.alive(node.now))
+
+
+async def _until(condition: Callable[[], object]) -> None:
+    while not condition():  # noqa: ASYNC110 (the core has no event for it)
         await asyncio.sleep(POLL_S)

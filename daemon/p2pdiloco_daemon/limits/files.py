@@ -128,9 +128,9 @@ def save_usage(directory: Path, usage: Usage) -> None:
     write_whole(directory / TRAFFIC_FILE, json.dumps(days, indent=1).encode(), ())
 
 
-def note_page(directory: Path, port: int) -> None:
+def note_page(directory: Path, port: int, pid: int | None = None) -> None:
     with logging_store_errors():
-        note = {"pid": os.getpid(), "port": port}
+        note = {"pid": pid or os.getpid(), "port": port}
         write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())
 
 

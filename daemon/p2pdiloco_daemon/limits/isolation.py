@@ -1,8 +1,8 @@
 """Decides when a member that has lost all others stops training.
 
 Of two lineages only the heavier is kept, so what such a member trains is probably discarded. That
-does not hold for a member without partners, nor while the first peer or a relay answers: then it
-is the others who have gone.
+does not hold for a member without partners, nor while a first peer or a relay on another machine
+answers: then it is the others who have gone.
 """
 
 from collections.abc import Collection, Iterable

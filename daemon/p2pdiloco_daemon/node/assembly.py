@@ -46,6 +46,7 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.system.machine_tag import machine_tag
 
 GOODBYE_S = 2.0
 
@@ -153,6 +154,7 @@ async def open_node(
         name=status.node_name,
         wants_credit=wants_credit,
         credential=peer.gate.certificate.credential if peer.gate else None,
+        machine=await storage.disk.run(machine_tag, signed.run_id),
     )
     now = asyncio.get_running_loop().time()
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)

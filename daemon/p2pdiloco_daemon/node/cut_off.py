@@ -4,8 +4,11 @@ DIR/partners.json keeps the partners of `limits.isolation` over a restart.
 """
 
 import asyncio
+import logging
 from contextlib import suppress
 
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.libp2p.interfaces import local_interfaces
@@ -21,6 +24,8 @@ PARTNERS_SAVED = 16
 """Any one of them makes a restarted node wait. All of a large swarm would change too often."""
 
 _SAVED = "partners"
+
+logger = logging.getLogger(__name__)
 
 
 async def pause_while_cut_off(
@@ -50,17 +55,43 @@ async def pause_while_cut_off(
             if not shell.node.state.pauses_learner:  # then the core resumes it
                 learner.resume()
         shell.tell(context.status.summary())
+        if phase is not Phase.TRAINING and shell.node.state.is_beside_first_peer:
+            _warn_owner(shell.node, isolation)
+
+
+def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -> bool:
+    """Whether the run may go on without this machine, whose other nodes are no company.
+
+    A single machine that has lost the owner's pauses, so the owner's trains on in its place.
+    """
+    state = node.state
+    heard = [beat for _, beat in state.membership.recent_heartbeats(state.now)]
+    is_training = node.condition in (Condition.ISOLATED, Condition.TRAINING)
+    if not (is_training and all(map(state.shares_machine, heard))):
+        return False
+    num_lost = node.ending.partners.count_machines(isolation.partners)
+    if state.is_beside_first_peer:
+        return num_lost > 1
+    return not has_first_peer and (num_lost > 0 or not heard)
+
+
+def _warn_owner(node: Node, isolation: Isolation) -> None:
+    """`train` shows only the warnings of its node."""
+    partners, stops_in_s = node.ending.partners, isolation.stops_in_s
+    logger.warning(
+        "%s cannot be reached, and may have gone on without this machine. %s until one answers; "
+        "`p2pdiloco join` there serves their model, and `p2pdiloco resume` here trains alone",
+        name_list(partners.names(partners.missing) or ["the others"]),
+        f"In {stops_in_s / 60:.0f} min training pauses" if stops_in_s else "Training is paused",
+    )
 
 
 def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
     state, network = shell.node.state, context.network
     members = state.membership
-    is_cut_off = (
-        shell.node.condition is Condition.ISOLATED
-        and not members.recent_heartbeats(state.now, at_most=1)
-        and (network.problem or network.isolation_reason())
-        and not (network.host and network.host.connected_relays())
-    )
+    has_first_peer = not (network.problem or network.isolation_reason())
+    has_relay = network.host and network.host.connected_relays()
+    is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_first_peer)
     isolation.look(
         LOOK_S,
         is_in_reach=not is_cut_off,

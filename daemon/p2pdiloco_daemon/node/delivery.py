@@ -13,21 +13,25 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.resources import write_cache_to_follow
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, node_context
+from p2pdiloco_daemon.node.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.shell.finish import deliver
 from p2pdiloco_daemon.shell.periodic import discover
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
+from p2pdiloco_daemon.system.waiting import first_of
 
 SERVING = (
     "the run is finished, but its owner may lack the final model; this node serves it, without "
-    "training, until the owner's first peer has it or you press Ctrl-C"
+    "training, until the owner's first peer has it or {}"
 )
 
 logger = logging.getLogger(__name__)
 
 
-async def run_delivery(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
+async def run_delivery(
+    options: NodeOptions, inherited: InheritedFds, control: Controller, until: float | None = None
+) -> bool:
     """Returns whether the node is to start anew: after a pause, or because the run goes on."""
     with stop_signals(options.supervisor_fd) as signalled:
         async with (
@@ -35,13 +39,13 @@ async def run_delivery(options: NodeOptions, inherited: InheritedFds, control: C
             node_context(options, inherited, control, signalled) as context,
         ):
             goes_on = asyncio.Event()
-            await run_until(context.stop, _serve(context, goes_on))
+            await run_until(context.stop, _serve(context, goes_on, until))
             if not (goes_on.is_set() or control.comes_back):
                 control.note_finished()
     return (goes_on.is_set() or control.comes_back) and not signalled.is_set()
 
 
-async def _serve(context: NodeContext, goes_on: asyncio.Event) -> None:
+async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | None) -> None:
     signed = await find_spec(context)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
@@ -56,8 +60,10 @@ async def _serve(context: NodeContext, goes_on: asyncio.Event) -> None:
         for name, background in node.background_tasks().items():
             node.shell.start(background, name)
         try:
-            node.shell.tell(SERVING)
-            await deliver(node.shell)
+            node.shell.tell(
+                SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C")
+            )
+            await first_of(deliver(node.shell), lease_ended(directory, until))
             if not node.shell.node.state.is_ending:
                 logger.info("the run goes on, so this node starts anew to train")
                 goes_on.set()

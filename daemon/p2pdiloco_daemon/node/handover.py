@@ -1,4 +1,4 @@
-"""Hands lock, page and limits to a new process image, for a pause.
+"""Hands lock, page and limits to a new process image, for a pause or the end of the run.
 
 Only a new process image gives back all that torch, CUDA and the allocator have taken. It keeps the
 process id, so terminals, service managers and containers see one node throughout.
@@ -6,8 +6,10 @@ process id, so terminals, service managers and containers see one node throughou
 
 import os
 import socket
+import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import BinaryIO, NoReturn
 
@@ -37,6 +39,10 @@ class InheritedFds:
         os.register_at_fork(after_in_child=self.close)  # or a dying child would hold both
 
     @property
+    def fds(self) -> tuple[int, int]:
+        return self.lock.fileno(), self.page.fileno()
+
+    @property
     def port(self) -> int:
         return int(self.page.getsockname()[1])
 
@@ -52,11 +58,8 @@ class InheritedFds:
 def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[str]) -> NoReturn:
     """Replaces this process by `p2pdiloco join OPTIONS`, which calls `take_over`."""
     hold_stop_signals()
-    reading, writing = os.pipe()
-    fds = (inherited.lock.fileno(), inherited.page.fileno())
-    with open(writing, "wb") as pipe:
-        pipe.write(TypeAdapter(_Handover).dump_json((*fds, state)))
-    for fd in (*fds, reading):
+    reading = _pipe_with(inherited, state)
+    for fd in (*inherited.fds, reading):
         os.set_inheritable(fd, True)
     command = cli_command("join")
     try:
@@ -69,6 +72,28 @@ def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[st
         ) from error
 
 
+def detach(inherited: InheritedFds, state: ControlState, options: Sequence[str]) -> int:
+    """Hands over to a process that outlives this one and its terminal, and holds none of its pipes.
+    Returns its id. Raises OSError."""
+    reading = _pipe_with(inherited, state)
+    try:
+        process = subprocess.Popen(
+            cli_command("join", *options, f"{HANDOVER_FLAG}={reading}"),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=(*inherited.fds, reading),
+            start_new_session=True,
+        )
+    finally:
+        os.close(reading)
+    process.returncode = 0  # or Python would warn that nobody waits for it
+    with suppress(OSError):  # a full disk
+        inherited.lock.truncate(0)
+        inherited.lock.write(b"%d\n" % process.pid)
+    return process.pid
+
+
 def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
     with open(fd, "rb") as pipe:
         lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())
@@ -77,3 +102,10 @@ def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
     return InheritedFds(
         os.fdopen(lock_fd, "a+b", buffering=0), socket.socket(fileno=page_fd)
     ), state
+
+
+def _pipe_with(inherited: InheritedFds, state: ControlState) -> int:
+    reading, writing = os.pipe()
+    with open(writing, "wb") as pipe:
+        pipe.write(TypeAdapter(_Handover).dump_json((*inherited.fds, state)))
+    return reading

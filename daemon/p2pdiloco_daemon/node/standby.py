@@ -15,6 +15,7 @@ from aiohttp import web
 
 from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.node.delivery_lease import lease_ended
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.status import view
@@ -45,6 +46,7 @@ class Standby:
     peer_id: str
     attaches: bool
     supervisor_fd: int | None
+    serve_until: float | None = None
 
     def wait(self) -> Next:
         """Returns RUN with `APP` imported, and with no other thread left, so that it can fork."""
@@ -77,6 +79,10 @@ class Standby:
         async def refuse(_request: web.Request) -> web.Response:
             return web.json_response(api_error(503, read().sentence), status=503)
 
+        async def expire() -> None:
+            await lease_ended(self.node_dir.directory, self.serve_until)
+            signalled.set()
+
         with stop_signals(self.supervisor_fd) as signalled:
             page = build_app(
                 read,
@@ -94,6 +100,7 @@ class Standby:
                     await stack.enter_async_context(listening_for_scripts(directory, scripts))
                 await first_of(
                     signalled.wait(),
+                    expire(),
                     control.until(lambda: control.must_stop or control.has_left),
                     self._import_after_pause(importing),
                 )

@@ -15,6 +15,7 @@ from typing import Protocol, Self
 from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ledger import Ledger, Totals
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -176,7 +177,10 @@ class StatusBuilder:
             num_dependents=network.num_dependents() if network else 0,
             stops_in_s=self.isolation.stops_in_s,
         )
-        return self._core.add_facts(facts) if self._core else facts
+        facts = self._core.add_facts(facts) if self._core else facts
+        if facts.stops_in_s is not None and facts.condition is Condition.TRAINING:
+            return replace(facts, condition=Condition.ISOLATED)  # with nodes of its own machine
+        return facts
 
     def _tokens(self) -> view.TokenLedger:
         unit = self.spec.traits.unit if self.spec else "token"

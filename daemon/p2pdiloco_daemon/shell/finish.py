@@ -121,7 +121,7 @@ def _first_peer_has_it(shell: NodeShell) -> bool:
 def _owner_lacks_it(directory: Path) -> str:
     return (
         "the owner's first peer was not seen to get the final model, so the owner may lack it; "
-        f"to serve it until it has: p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
+        f"to serve it at any time: p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
     )
 
 

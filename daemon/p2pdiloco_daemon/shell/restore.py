@@ -55,6 +55,7 @@ def restore_node(
     name: str | None = None,
     wants_credit: bool = False,
     credential: Credential | None = None,
+    machine: int = 0,
 ) -> Node:
     """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
     spec, signer = signed.spec, _Signer(identity)
@@ -78,6 +79,7 @@ def restore_node(
         wants_credit=wants_credit,
         credential=credential,
         owner=signed.owner,
+        machine=machine,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.store.save_json(SAVED_NODE, saved(node))

@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE as OPTIONS_FILE
 KEPT = (
     *("port", "listen", "via", "stay", "attach", "rollouts", "rollout_backend", "pacing_target"),
     *("device", "devices", "shard", "base", "precision", "micro_batch", "gradient_checkpointing"),
-    *("credit", "announce", "compile", "no_upnp"),
+    *("credit", "announce", "compile", "serve_hours", "no_upnp"),
 )
 """The options that are saved, by their names in the parsed arguments of `join`."""
 

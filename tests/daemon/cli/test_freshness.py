@@ -45,6 +45,15 @@ def test_the_end_and_a_rollback_outrank_more_merges() -> None:
     assert newest(node) == first_peer and "a newer one" in doubt(node)
 
 
+def test_what_the_owners_node_has_finished_alone_is_not_the_final_model() -> None:
+    run = SavedRun.named("a")
+    node, first_peer = run.node(12, "finished"), run.first_peer(10, is_confirmed=True)
+    assert newest(node) == first_peer
+    (node / "node.json").write_text(json.dumps({"core": {"partners": [["a", "anna", 2]]}}))
+    run.first_peer(12, is_finished=True, is_confirmed=False)
+    assert "no member has confirmed" in doubt(newest(node))
+
+
 def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:
     run = SavedRun.named("a")
     node, first_peer = run.node(5), run.first_peer(4)

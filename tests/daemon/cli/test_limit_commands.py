@@ -89,11 +89,11 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
         "--allow-code 0123456789ab --rollout-backend vllm --pacing-target 0.5 --device cpu "
         "--devices 2 --data /d --base /b --precision bf16 --micro-batch 2 "
         "--gradient-checkpointing on --supervisor-fd 0 --credit --events --compile "
-        "--announce [2001:db8::7]:80"
+        "--announce [2001:db8::7]:80 --serve-hours 0 --serve-until 9 --unless-ended --no-upnp"
     )
     parser = build_parser()
     before, defaults = parser.parse_args(words.split()), vars(parser.parse_args(["join"]))
     assert parser.parse_args(["join", *handover_options(before)]) == before
     remembered = {"invite", "name", *NAMES}
     untried = {key for key, value in vars(before).items() if value == defaults[key]}
-    assert untried == {*remembered, "unless_ended", "handover_fd", "run", "wanted_run", "forget"}
+    assert untried == {*remembered, "handover_fd", "run", "wanted_run", "forget"}

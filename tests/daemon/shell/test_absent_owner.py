@@ -1,0 +1,69 @@
+"""Whole nodes on a virtual clock: the owner's machine, with its two nodes, misses the end."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tiny_run import PERIOD_S, Swarm, TinyTrainer, new_run, play_swarm
+
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+
+MACHINES = {"first": 1, "own": 1, "anna": 2, "anna-2": 2, "bob": 3}
+NEVER_S = 1e6
+
+
+def start(swarm: Swarm, *names: str, loading_s: float = 0.0) -> None:
+    for name in names:
+
+        def place(shell: NodeShell, name: str = name) -> None:
+            state, donors = shell.node.state, (swarm.peer("first"),) * (name != "first")
+            state.config = replace(state.config, machine=MACHINES[name], genesis_donors=donors)
+
+        trainer = None if name == "first" else TinyTrainer(swarm.fragments, name)
+        step_s, invite = PERIOD_S / swarm.spec.sync.inner_steps, name.removesuffix("-2")
+        member = Member(name, trainer, step_s, place, invite=invite, loading_s=loading_s)
+        VirtualSwarm.start(swarm, member)
+
+
+async def finished(swarm: Swarm, *names: str) -> None:
+    await swarm.train(1)
+    async with asyncio.timeout(300):
+        for name in names:
+            await swarm.nodes[name].shell.finished.wait()
+    await swarm.train(3)
+
+
+@pytest.mark.parametrize(
+    "strategy", ["quorum", pytest.param("gossip", marks=pytest.mark.exhaustive)]
+)
+@pytest.mark.parametrize("friends", [["anna"], ["anna", "anna-2"], ["anna", "bob"]], ids="+".join)
+@pytest.mark.parametrize("is_served", [True, False], ids=["serving", "gone"])
+def test_the_owner_and_a_friend_end_with_one_model(
+    tmp_path: Path, strategy: str, friends: list[str], is_served: bool
+) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        start(swarm, "first", "own", *friends)
+        await swarm.train(8)
+        assert not swarm.nodes["first"].node.state.is_ending
+        await swarm.kill("first", "own")
+        await finished(swarm, *friends)
+        theirs = swarm.digests("anna")
+        assert swarm.nodes["anna"].node.state.is_confirmed == ("bob" in friends)
+        await swarm.kill(*friends)
+        start(swarm, "first", "own")
+        if not is_served:
+            await swarm.train(150)
+            assert set(swarm.nodes["first"].node.ending.awaited) == set(map(swarm.peer, friends))
+        start(swarm, "anna", loading_s=NEVER_S)
+        await finished(swarm, "first", "own", "anna")
+        assert swarm.digests("first") == swarm.digests("own") == swarm.digests("anna")
+        assert swarm.nodes["first"].node.ending.is_final
+        if is_served or "bob" in friends:  # else both have trained the rest alone
+            assert swarm.digests("first") == theirs
+
+    steps = 12 * new_run().sync.inner_steps
+    draft = new_run(end={"tokens": steps * TOKENS_PER_STEP}, sync={"strategy": strategy})
+    play_swarm(tmp_path, scenario, draft)
