@@ -33,8 +33,8 @@ from typing import Any
 import torch
 
 from benchmarks.convergence import worth_plot, worth_runs
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, ALONE, LEARNING_RATE, Alone
-from benchmarks.convergence.adapter_report import adapter_report, alone_name, arm_name, worth
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, LEARNING_RATE, Alone
+from benchmarks.convergence.adapter_report import adapter_report, arm_name, rungs_of, worth
 from benchmarks.convergence.adapter_runs import AdapterJob
 from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
@@ -166,18 +166,19 @@ def _tried(arguments: argparse.Namespace) -> dict[str, Any]:
 
 def _measure_adapters(arguments: argparse.Namespace, job: AdapterJob, name: str) -> None:
     cell, output = ADAPTER_CELLS[name], arguments.output
-    steps = cell.steps * sum(cell.speeds)
+    steps = cell.steps * cell.limit
     if arguments.settings is not None:
         for defaults in arguments.defaults:
-            spec = job.spec(steps, TUNING_SEED, defaults, _tried(arguments))
+            spec = job.spec(steps, TUNING_SEED, defaults, cell.settings | _tried(arguments))
             print(arm_name(name, defaults), _tried(arguments), job.swarm(cell, spec), flush=True)
         return
+    rungs = rungs_of(1) | (rungs_of(2) if cell.overhead else {})
     for seed in arguments.seeds:
-        for length, alone in ALONE.items() if arguments.only != "swarm" else ():
+        for rung, (length, alone) in rungs.items() if arguments.only != "swarm" else ():
             run = partial(job.alone, length, alone, seed)
-            _measure(output, alone_name(length), seed, run, {"alone": alone})
+            _measure(output, rung, seed, run, {"alone": alone})
         for defaults in arguments.defaults if arguments.only != "ladder" else ():
-            spec = job.spec(steps, seed, defaults, {})
+            spec = job.spec(steps, seed, defaults, cell.settings)
             run = partial(job.swarm, cell, spec)
             _measure(output, arm_name(name, defaults), seed, run, {"spec": spec, "cell": cell})
 

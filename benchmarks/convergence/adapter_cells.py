@@ -1,15 +1,18 @@
 """The cells of `benchmarks.worth` in which members at home fine-tune with LoRA.
 
 A Llama of 0.12 M that was pretrained on the Bible learns GSM8K, with the default adapter. A step of
-the default batch takes a second. Each byte of a payload weighs as much as it would for rank 8 on a
-model of 8 B, and the nodes plan for that size. The first peer is at home too.
+the default batch takes a second, or six, as estimated for QLoRA at 8 B on a mid-range GPU. Each
+byte of a payload weighs as much as it would for rank 8 on a model of 8 B, and the nodes plan for
+that size. The first peer is at home too.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 REAL_VALUES = 21_000_000
 """The size of the adapter that the links carry."""
 BATCH_SIZE, STEP_S = 4, 1.0
+AWAY_SHARE = 1 / 3
 LEARNING_RATE = 5e-3
 """The spec's rate in every cell. It suits one machine with the default batch."""
 
@@ -23,6 +26,25 @@ class AdapterCell:
     steps: int = 600
     is_relayed: bool = False
     """Whether all traffic between members passes through the first peer."""
+    slowness: float = 1.0
+    """The factor on the time of every step."""
+    uplinks_mbit_s: tuple[float, ...] = ()
+    """Of each member, if they differ from the first peer's."""
+    late: tuple[float, ...] = ()
+    """The share of the run after which each learner starts."""
+    away: tuple[float, ...] = ()
+    """The share of the run after which each node is killed, to return after `AWAY_SHARE`."""
+    overhead: float = 0.0
+    """The fixed cost of a pass, as a share of the default batch's time without it."""
+    has_grace: bool = True
+    """Whether rounds wait for more than their quorum."""
+    settings: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def limit(self) -> float:
+        """The summed throughput, in units of the fastest member."""
+        missed = self.late or (AWAY_SHARE if self.away else 0.0,) * len(self.speeds)
+        return sum(speed * (1 - share) for speed, share in zip(self.speeds, missed, strict=True))
 
 
 @dataclass(frozen=True)
@@ -34,13 +56,33 @@ class Alone:
     betas: tuple[float, float] = (0.9, 0.95)
 
 
+_UNEQUAL = (1.0, 0.5, 0.25, 0.25)
+_QLORA = AdapterCell(steps=150, slowness=6)
 ADAPTER_CELLS = {
+    "qlora-4": _QLORA,
+    "qlora-unequal": replace(_QLORA, speeds=_UNEQUAL),
+    "lora-unequal": AdapterCell(speeds=_UNEQUAL),
+    "lora-unequal-relayed": AdapterCell(speeds=_UNEQUAL, is_relayed=True),
+    "lora-pair": AdapterCell(speeds=(1.0, 0.5)),
+    "qlora-mixed": replace(
+        _QLORA,
+        speeds=(1.0, 0.75, 0.5, 0.25),
+        uplinks_mbit_s=(20, 40, 10, 5),
+        late=(0, 0, 0.1, 0.3),
+        is_relayed=True,
+    ),
+    "qlora-churn": replace(_QLORA, away=(0.05, 0.2, 0.4, 0.55)),
+    "qlora-straggler": replace(_QLORA, speeds=(*_UNEQUAL, 0.05)),
+    "qlora-4-overhead": replace(_QLORA, overhead=0.1),
+    "qlora-unequal-overhead": replace(_QLORA, speeds=_UNEQUAL, overhead=0.1),
+    "qlora-paced": replace(_QLORA, settings={"sync.pacing": "calibrated", "sync.slack_steps": 4}),
+    "qlora-gossip": replace(_QLORA, settings={"sync.strategy": "gossip"}),
+    "qlora-no-grace": replace(_QLORA, has_grace=False),
     "lora-4-at-20": AdapterCell(),
     "lora-4-at-5": AdapterCell(uplink_mbit_s=5),
     "lora-8-at-20": AdapterCell(speeds=(1.0,) * 8),
     "lora-short": AdapterCell(steps=150),
     "lora-4-at-340": AdapterCell(uplink_mbit_s=340),
-    "lora-unequal": AdapterCell(speeds=(1.0, 0.5, 0.25, 0.25)),
     "lora-relayed": AdapterCell(is_relayed=True),
 }
 
@@ -53,3 +95,6 @@ ALONE = {
 }
 """By its time in steps of the default batch. Each is the best of three to twelve settings of batch,
 rate and betas on seed 0. A smaller batch takes less time in proportion, which favours it."""
+
+ALONE_IN_PAIRS = {150: Alone(2, 7e-3, (0.8, 0.95)), 600: Alone(2, 4e-3, (0.8, 0.95))}
+"""The same with a batch of 2, which may be faster where a pass has a fixed cost."""

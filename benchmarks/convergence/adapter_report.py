@@ -6,7 +6,14 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, ALONE, AdapterCell
+from benchmarks.convergence.adapter_cells import (
+    ADAPTER_CELLS,
+    ALONE,
+    ALONE_IN_PAIRS,
+    BATCH_SIZE,
+    AdapterCell,
+    Alone,
+)
 from benchmarks.harness.reporting import table
 
 
@@ -17,13 +24,32 @@ def worth(loss: float, ladder: Mapping[int, float]) -> float:
     return k * math.pow(more / k, (above - loss) / (above - below))
 
 
-def speed_up(run: Mapping[str, Any], cell: AdapterCell, ladder: Mapping[int, float]) -> float:
+def speed_up(
+    run: Mapping[str, Any], cell: AdapterCell, ladder: Mapping[int, float], batch_size: int = 1
+) -> float:
     """Returns one machine's time to the run's loss, over the time to the run's final model."""
-    return worth(run["loss"], ladder) / (cell.steps * float(run["time_share"]))
+    alone = worth(run["loss"], ladder) * (1 + cell.overhead * BATCH_SIZE / batch_size)
+    return alone / (cell.steps * (1 + cell.overhead) * float(run["time_share"]))
 
 
-def alone_name(steps: int) -> str:
-    return f"lora alone for {steps}"
+def speed_ups(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[float]:
+    """Returns that of each seed. With an overhead, the lone machine takes the faster batch."""
+    ladders = {size: _ladder(stored, size) for size in ((1, 2) if cell.overhead else (1,))}
+    return [
+        min(speed_up(run, cell, ladder, size) for size, ladder in ladders.items())
+        for run in stored[arm].values()
+    ]
+
+
+def rungs_of(batch_size: int) -> dict[str, tuple[int, Alone]]:
+    """Returns the time and settings of the lone machine's runs, by their names."""
+    rungs, suffix = (ALONE, "") if batch_size == 1 else (ALONE_IN_PAIRS, " in pairs")
+    return {f"lora alone for {steps}{suffix}": (steps, each) for steps, each in rungs.items()}
+
+
+def _ladder(stored: Mapping[str, Any], batch_size: int) -> dict[int, float]:
+    rungs = rungs_of(batch_size).items()
+    return {steps: _mean(stored[name], "loss") for name, (steps, _) in rungs if name in stored}
 
 
 def arm_name(cell: str, defaults: str) -> str:
@@ -32,35 +58,40 @@ def arm_name(cell: str, defaults: str) -> str:
 
 def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     """Returns the paragraphs on what is stored of these cells."""
-    rungs = {steps: runs for steps in ALONE if (runs := stored.get(alone_name(steps)))}
-    ladder = {steps: _mean(runs, "loss") for steps, runs in rungs.items()}
-    if len(ladder) < 2:
+    if len(_ladder(stored, 1)) < 2:
         return []
     rows = [
-        (name, arm.split()[-1], *_figures(stored[arm], cell, ladder))
+        (name, arm.split()[-1], f"{cell.limit:.3g}", *_figures(stored, arm, cell))
         for name, cell in ADAPTER_CELLS.items()
         for arm in sorted(stored)
         if arm.startswith(arm_name(name, ""))
     ]
     alone = [
-        (steps, f"{ladder[steps]:.3f}", len(runs), first["batch_size"], first["learning_rate"])
-        for steps, runs in rungs.items()
+        (
+            steps,
+            f"{_mean(runs, 'loss'):.3f}",
+            len(runs),
+            first["batch_size"],
+            first["learning_rate"],
+        )
+        for name, (steps, _) in (rungs_of(1) | rungs_of(2)).items()
+        if (runs := stored.get(name))
         for first in [next(iter(runs.values()))]
     ]
-    columns = ("cell", "defaults", "speed-up", "by seed", "forecast", "loss", "time", "merges")
+    columns = ("cell", "defaults", "limit", "speed-up", "by seed", "forecast", "loss", "time")
     return [
         "Fine-tuning with LoRA at home:",
-        table((*columns, "commit"), rows),
+        table((*columns, "tokens merged", "merges", "commit"), rows),
         "One tuned machine:",
         table(("time in steps", "loss", "seeds", "batch", "rate"), alone),
     ]
 
 
-def _figures(runs: Mapping[str, Any], cell: AdapterCell, ladder: Mapping[int, float]) -> list[str]:
-    gains = [speed_up(run, cell, ladder) for run in runs.values()]
-    formats = {"loss": ".3f", "time_share": ".2f", "merges": ".0f"}
+def _figures(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[str]:
+    runs, gains = stored[arm], speed_ups(stored, arm, cell)
+    formats = {"loss": ".3f", "time_share": ".2f", "merged_share": ".1%", "merges": ".0f"}
     return [
-        f"**{statistics.mean(gains):.1f}**",
+        f"**{statistics.mean(gains):.2f}**",
         ", ".join(f"{each:.2f}" for each in gains),
         str(next(iter(runs.values())).get("forecast") or ""),
         *(format(_mean(runs, key), how) for key, how in formats.items()),

@@ -1,9 +1,11 @@
 """One run of the cells in `adapter_cells`: a machine alone, or a swarm up to its final model."""
 
+import asyncio
 import copy
 import json
 import tempfile
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +16,7 @@ import torch
 from safetensors.torch import load_model, save_model
 
 from benchmarks.convergence.adapter_cells import (
+    AWAY_SHARE,
     BATCH_SIZE,
     LEARNING_RATE,
     REAL_VALUES,
@@ -61,24 +64,24 @@ class AdapterJob:
     def swarm(self, cell: AdapterCell, spec: RunSpec) -> dict[str, Any]:
         names = [f"m{i}" for i in range(len(cell.speeds))]
         spec, trainers = self._trainers(spec, names)
-        step_s = STEP_S * spec.inner.batch_size / BATCH_SIZE
-        uplink = _announced_mbit_s(cell, names, names[0])
-        members = [
-            Member(name, trainer, step_s / speed, uplink_mbit_s=uplink)
-            for name, trainer, speed in zip(names, trainers, cell.speeds, strict=True)
-        ]
-        members.append(_first_peer(cell, names))
+        members = [_member(cell, spec, i, trainer) for i, trainer in enumerate(trainers)]
+        run_s = cell.steps * STEP_S * cell.slowness * (1 + cell.overhead)
+        no_grace = patch.object(timing.AdaptiveTiming, "grace_until", lambda own, *_: own.node.now)
         with (
             tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
             patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / self._scale),
+            nullcontext() if cell.has_grace else no_grace,
         ):
             nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
             nodes.network.payload_scale = self._scale
             nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
 
             async def scenario() -> dict[str, Any]:
-                nodes.start(*members)
-                facts = await until_the_end(nodes, names[0], cell.steps * STEP_S)
+                nodes.start(*members, _first_peer(cell, names))
+                async with asyncio.TaskGroup() as absences:
+                    for member, share in zip(members, cell.away, strict=False):
+                        absences.create_task(_stay_away(nodes, member, share, run_s))
+                facts = await until_the_end(nodes, names[0], run_s)
                 install(trainers[0], [each.copy() for each in nodes.anchors(names[0])])
                 return facts
 
@@ -148,9 +151,12 @@ def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
     assert spec.genesis
     names = [f"m{i}" for i in range(len(cell.speeds))]
     weighed = spec.genesis.model_copy(update={"num_parameters": REAL_VALUES})
-    steps_s, mbit_s = [STEP_S / s for s in cell.speeds], _announced_mbit_s(cell, names, names[0])
+    steps_s, mbit_s = (
+        [STEP_S * cell.slowness / s for s in cell.speeds],
+        _announced_mbit_s(cell, names, names[0]),
+    )
     run = spec.model_copy(update={"genesis": weighed})
-    speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * STEP_S).speed_up
+    speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * min(steps_s)).speed_up
     return speed_up and round(speed_up, 2)
 
 
@@ -159,6 +165,28 @@ def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:
     for step in range(steps):
         trainer.set_peaks(*(peak * decay_at(step, steps) for peak in peaks))
         trainer.step()
+
+
+def _member(cell: AdapterCell, spec: RunSpec, index: int, trainer: InnerLoop) -> Member:
+    names = [f"m{i}" for i in range(len(cell.speeds))]
+    batch_s = STEP_S * cell.slowness / cell.speeds[index]
+    step_s = batch_s * spec.inner.batch_size / BATCH_SIZE
+    uplink = _announced_mbit_s(cell, names, names[index])
+    member = Member(names[index], trainer, step_s, uplink_mbit_s=uplink)
+    if cell.late:
+        member = replace(member, loading_s=cell.late[index] * cell.steps * STEP_S * cell.slowness)
+    return replace(member, overhead_s=cell.overhead * batch_s)
+
+
+async def _stay_away(nodes: VirtualSwarm, member: Member, share: float, run_s: float) -> None:
+    """Kills the node, and restarts it. Its learner keeps the moments, as from a checkpoint."""
+    trainer = member.trainer
+    assert trainer
+    await asyncio.sleep(share * run_s)
+    await nodes.kill(member.name)
+    await asyncio.sleep(AWAY_SHARE * run_s)
+    trainer.steps[:] = trainer.tokens[:] = [0] * len(trainer.fragments)
+    nodes.start(member)
 
 
 def _first_peer(cell: AdapterCell, names: list[str]) -> Member:
@@ -173,10 +201,11 @@ def _first_peer(cell: AdapterCell, names: list[str]) -> Member:
 
 def _announced_mbit_s(cell: AdapterCell, names: list[str], me: str) -> float:
     """Returns the uplink, or the share of the relay's to which a daemon would hold itself."""
+    own = dict(zip(names, cell.uplinks_mbit_s, strict=False)).get(me, cell.uplink_mbit_s)
     if not cell.is_relayed:
-        return cell.uplink_mbit_s
+        return own
     uplink, others = cell.uplink_mbit_s * 1e6 / 8, {FIRST_PEER, *names} - {me}
     load = RelayLoad(uplink=uplink, users=frozenset(names), is_dedicated=False)
     routes = {peer: [] if FIRST_PEER in (me, peer) else [FIRST_PEER] for peer in others}
     share = tightest_share(me, uplink, {FIRST_PEER: load}, routes)
-    return (share.rate if share else uplink) * 8 / 1e6
+    return min(own, (share.rate if share else uplink) * 8 / 1e6)

@@ -62,6 +62,7 @@ class VirtualLearner:
     ) -> None:
         self._autoscales = autoscales
         self.trainer, self.step_s, self._on_event = trainer, step_s, on_event
+        self.overhead_s = 0.0
         self._versions: dict[int, int] = {}
         self._starts: dict[int, Weights] = {}
         self.arrivals: dict[int, Delivery] = {}
@@ -88,7 +89,7 @@ class VirtualLearner:
                 continue
             trainer.steer(*self._steering)
             _, steps = self._steering
-            await asyncio.sleep(steps * self.step_s)
+            await asyncio.sleep(update_s := self.overhead_s + steps * self.step_s)
             result = trainer.step()
             self._tokens_trained += result.tokens
             self._on_event(
@@ -96,7 +97,7 @@ class VirtualLearner:
                     step=trainer.num_steps,
                     steps=steps,
                     tokens=result.tokens,
-                    step_s=steps * self.step_s,
+                    step_s=update_s,
                     stall_s=0.0,
                     loss=result.loss,
                     blocks=packed(result.blocks),

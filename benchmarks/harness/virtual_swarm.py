@@ -10,11 +10,11 @@ import hashlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -72,6 +72,8 @@ class Member:
     """Members with the same label share an invite. Without one it has its own."""
     loading_s: float = 0.0
     """The time until its learner runs."""
+    overhead_s: float = 0.0
+    """The time that each update takes beyond that for its examples."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -267,6 +269,8 @@ class VirtualSwarm:
         node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
         if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)
+        if self.network.payload_scale != 1 and node.state.config.gossip:
+            _weigh_mixes(node, self.network.payload_scale)
         node.state.rng.seed(identity.peer_id)
         rate = member.uplink_mbit_s * 1e6 / 8
         node.state.uplink_mb_s = min(CAPACITY_MAX, GOODPUT * rate) / 1e6
@@ -280,12 +284,25 @@ class VirtualSwarm:
         if member.trainer:
             on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales
             learner = VirtualLearner(member.trainer, member.step_s, on_event, autoscales)
+            learner.overhead_s = member.overhead_s
             node.start_learner(learner, member.loading_s)
         await asyncio.sleep(0)  # the others that start now are listed too
         shell.post(events.PeersFound(tuple(map(PeerId, self.network.contents))))
         while True:
             await asyncio.sleep(SAVE_PERIOD_S)
             shell.save()
+
+
+def _weigh_mixes(node: Node, scale: float) -> None:
+    gossip = node.state.config.gossip
+    assert gossip and gossip.sizes
+    weighed: dict[str, Any] = {
+        name: size and round(scale * size)
+        for name, size in asdict(gossip.sizes).items()
+        if name.endswith(("_values", "_bytes"))
+    }
+    gossip = replace(gossip, sizes=replace(gossip.sizes, **weighed))
+    node.state.config = replace(node.state.config, gossip=gossip)
 
 
 def _weigh_payloads(node: Node, network: VirtualNetwork) -> None:

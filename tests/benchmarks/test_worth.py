@@ -7,15 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, ALONE, AdapterCell, Alone
-from benchmarks.convergence.adapter_report import alone_name, arm_name, speed_up
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, AdapterCell, Alone
+from benchmarks.convergence.adapter_report import arm_name, speed_up, speed_ups
 from benchmarks.convergence.adapter_runs import AdapterJob, forecast
 from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork
 from benchmarks.worth import report, worth, worth_of
-from p2pdiloco.spec import DEFAULTS, GenesisSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, TensorLayout
 
+STORED = read_json(RESULTS / "worth")
 LADDER = {1: 1.4, 2: 1.3, 4: 1.24}
 
 
@@ -74,15 +75,12 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn
 
 
-@pytest.mark.parametrize("name", ADAPTER_CELLS)
+@pytest.mark.parametrize("name", [n for n in ADAPTER_CELLS if arm_name(n, "0.4") in STORED])
 def test_the_forecast_of_check_is_within_a_quarter_of_what_was_measured(name: str) -> None:
-    stored, cell = read_json(RESULTS / "worth"), ADAPTER_CELLS[name]
-    rungs = {steps: stored[alone_name(steps)].values() for steps in ALONE}
-    ladder = {steps: statistics.mean(r["loss"] for r in runs) for steps, runs in rungs.items()}
-    runs = stored[arm_name(name, DEFAULTS)].values()
-    measured = statistics.mean(speed_up(run, cell, ladder) for run in runs)
+    cell = ADAPTER_CELLS[name]
+    measured = statistics.mean(speed_ups(STORED, arm_name(name, "0.4"), cell))
 
-    spec = AdapterJob.spec(cell.steps * sum(cell.speeds), 0, DEFAULTS, {})
+    spec = AdapterJob.spec(cell.steps * cell.limit, 0, "0.4", {})
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     genesis = GenesisSpec(num_parameters=12, tensors=tensors, state_digests=digests)
