@@ -230,7 +230,8 @@ class Node:
             case events.MachineMeasured(pressure, served):
                 state.pacer.measured(pressure, served)
                 strategy.handle(event)
-            case events.LearnerStarted():
+            case events.LearnerStarted(overhead_s):
+                state.learner.overhead_s = overhead_s
                 self._learner_started()
             case events.BatchesSeen(tag):
                 state.learner.batches_tag = tag

@@ -67,6 +67,7 @@ class TaskEntry(NamedTuple):
 MERGE_RULES = Registry("p2pdiloco.merge_rules")
 MERGE_RULES["rda"] = "optim.rda:rda"
 MERGE_RULES["mean"] = "optim.mean:mean"
+MERGE_RULES["normalized"] = "optim.normalized:normalized"
 MERGE_RULES["senders"] = "optim.senders:senders"
 
 CODECS = Registry("p2pdiloco.codecs")

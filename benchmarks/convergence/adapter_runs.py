@@ -170,7 +170,7 @@ def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:
 def _member(cell: AdapterCell, spec: RunSpec, index: int, trainer: InnerLoop) -> Member:
     names = [f"m{i}" for i in range(len(cell.speeds))]
     batch_s = STEP_S * cell.slowness / cell.speeds[index]
-    step_s = batch_s * spec.inner.batch_size / BATCH_SIZE
+    step_s = batch_s * spec.inner.step_examples / BATCH_SIZE
     uplink = _announced_mbit_s(cell, names, names[index])
     member = Member(names[index], trainer, step_s, uplink_mbit_s=uplink)
     if cell.late:

@@ -78,7 +78,7 @@ class VirtualLearner:
 
     async def run(self) -> None:
         trainer = self.trainer
-        self._on_event(learners.Ready(0, "cpu", trainer.num_steps))
+        self._on_event(learners.Ready(0, "cpu", trainer.num_steps, self.overhead_s))
         while True:
             self._commanded.clear()
             self._take_arrivals()

@@ -36,6 +36,9 @@ REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
 """The steps after which a fit that ran out of memory is tried again. A failed try costs up to one
 step, and doubles the wait."""
 
+OVERHEAD_TOKENS, OVERHEAD_PASSES = 4, 3
+"""The fixed cost of a pass is the shortest time of so many, with so few tokens."""
+
 FORGET_SHAPES_STEPS = 32
 """A device that keeps a graph for each shape frees them so often. Compiling takes a few steps."""
 
@@ -181,7 +184,7 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         """The next batch, which is the same on every rank."""
         start = self.cursor
         for _ in range(DRAWS_MAX):
-            examples = self._next_examples(self._batch_factor * self._spec.batch_size)
+            examples = self._next_examples(self._batch_factor * self._spec.step_examples)
             if self.parallelism.all_have(self.cursor):
                 return examples
             self.cursor = start
@@ -229,6 +232,19 @@ class InnerLoop(MicroBatchLoop[Row]):
     @cursor.setter
     def cursor(self, value: int) -> None:
         self._stream.cursor = value
+
+    def measure_overhead_s(self, clock: Callable[[], float]) -> float:
+        """Returns the time that a larger batch would save for each pass: launching kernels, and
+        reading or dequantizing the weights. Weights, moments and the stream stay as they are."""
+        if self._spec.batch_steps == 1 or self.fit.micro_batch_size == 1:
+            return 0.0
+        [example], times_s = _as_examples(np.ones((1, OVERHEAD_TOKENS + 1), np.int64)), []
+        for _ in range(OVERHEAD_PASSES):
+            started = clock()
+            self._accumulate([[example]])
+            times_s.append(clock() - started)
+            self._optimizer.zero_grad()
+        return min(times_s)
 
     def _next_examples(self, batch_size: int) -> Sequence[Row]:
         examples = _as_examples(self._stream.next_batch(batch_size))

@@ -38,7 +38,7 @@ class StepResult:
     loss: float
     tokens: int
     steps: int = 1
-    """The number of the spec's batches in this step. All counters of steps count these."""
+    """The steps of `InnerSpec.step_examples` in this update. All counters of steps count these."""
     blocks: tuple[Span, ...] = ()
     """The dealt blocks of the data that it has begun."""
 
@@ -70,7 +70,7 @@ class LocalModel(LocalFragments):
         self._precision = MixedPrecision(precision, self._device)
         self._steps_behind = 0
         """The number of steps by which the schedule is ahead of `num_steps`."""
-        self._rate_factor, self._batch_factor = 1.0, 1
+        self._rate_factor, self._batch_factor = 1.0, spec.batch_steps
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
         buffers = {name: each for name, each in model.named_buffers() if name in merged}
@@ -98,7 +98,7 @@ class LocalModel(LocalFragments):
         self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        """Multiplies the scheduled rates, and the spec's batch, from the next step on."""
+        """Multiplies the scheduled rates, and a step's examples, from the next step on."""
         self._rate_factor, self._batch_factor = rate_factor, batch_factor
 
     def deal(self, spans: Sequence[Span]) -> None:

@@ -18,6 +18,7 @@ from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
+from p2pdiloco.optim.normalized import factors_of
 from p2pdiloco.optim.senders import SenderSums
 
 
@@ -30,11 +31,12 @@ def merge_payload(
     density: float | None = None,
 ) -> bytes:
     """The encoded merge, cut to `density` if the codec is sparse; ValueError as `merge`."""
-    if not is_sparse(wire) or rule not in ("senders", "mean"):
+    if not is_sparse(wire) or rule not in ("senders", "mean", "normalized"):
         parts = merged_parts(deltas, weights, fragment, rule)
         return encode_parts(parts, fragment.size, wire, density)
     density = DENSITY_DEFAULT if density is None else density
-    pieces = _sums(*with_shares(deltas, weights, fragment), fragment.size)
+    present, shares = with_shares(deltas, weights, fragment)
+    pieces = _sums(present, factors_of(shares) if rule == "normalized" else shares, fragment.size)
     packed = (
         SPARSE.pack(sums.mean() if rule == "senders" else sums.total, density, sums.total)
         for sums in pieces

@@ -174,8 +174,9 @@ class Replica:
         factor = scaling.lookahead_factor(self.members_of(parts), self._trend_decay > 0)
         return self._error_lookahead * factor
 
-    def _rule_of(self, fragment: int) -> MergeRule:
-        return "mean" if self.fragments[fragment].holds_buffers else self._merge_rule
+    def _rule_of(self, fragment: int, density: float | None = None) -> MergeRule:
+        is_last = density == DENSE and self._merge_rule == "normalized"  # the learners' mean
+        return "mean" if is_last or self.fragments[fragment].holds_buffers else self._merge_rule
 
     def state_bytes(self, fragment: int) -> int:
         """Returns the length of the fragment's packed state."""
@@ -275,7 +276,7 @@ class Replica:
         """Like `merge`, but bounds the parts and keeps `norm_limit`, unless that is 0. It reads no
         state, so that an audit can repeat it later."""
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
-        rule, wire = self._rule_of(fragment), self.wire_of(fragment, density)
+        rule, wire = self._rule_of(fragment, density), self.wire_of(fragment, density)
         return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
 
     def aggregate_robustly(
@@ -293,7 +294,7 @@ class Replica:
         """Says how the merge is false, if it is; see `flaw_of_merge`."""
         layout, density = self.fragments[record.fragment], record.density or None
         cut_to = self._merge_density(density, len(inputs))
-        rule, wire = self._rule_of(record.fragment), self.wire_of(record.fragment, cut_to)
+        rule, wire = self._rule_of(record.fragment, cut_to), self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
         return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
 
@@ -305,7 +306,7 @@ class Replica:
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
         deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
-        layout, rule = self.fragments[fragment], self._rule_of(fragment)
+        layout, rule = self.fragments[fragment], self._rule_of(fragment, density)
         return merge_payload(
             deltas, weights, layout, rule, self.wire_of(fragment, density), density
         )

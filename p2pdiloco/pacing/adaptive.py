@@ -3,52 +3,44 @@
 Every node plans for itself. Plans need not agree: a synchronizer's decides when its rounds open and
 close, and a payload describes its own density.
 
-A run that scales its settings fills the links (`link_budget.py`). Others keep to a fixed share.
+Rounds fill the links (`link_budget.py`). Some earlier runs keep to `fixed_share.py` instead.
 """
 
 import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from p2pdiloco.features import Features, Rules, features_of
-from p2pdiloco.pacing import scaling, schedule
+from p2pdiloco.pacing import fixed_share, scaling, schedule
 from p2pdiloco.pacing.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.pacing.link_budget import DENSITY_MIN as DENSITY_MIN
-from p2pdiloco.pacing.link_budget import LinkBudget, sparse_bytes
+from p2pdiloco.pacing.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
 from p2pdiloco.pacing.schedule import SyncTimes
 
-SYNCS_PER_PERIOD = 4
-"""The period as a multiple of a merge's duration, less one step. A quarter of the steps are then
-made in flight, and most of those are kept."""
-SYNCS_PER_PERIOD_MIN = 2
 SYNCS_PER_FULL_PERIOD = 1.25
-"""The same where payloads fill the period. A merge still arrives before the next is due."""
+"""The least period over a merge's duration, so that it arrives before the next is due."""
 LEAD_STEPS = 1
 """A round opens during the last step of its period, because snapshots are taken between steps."""
-PERIOD_LONG_S = 40.0
-"""Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
-frequent sparse merges train better than rare dense ones."""
-COPIES = 4
-"""A member's uploads per period, in contributions: its own, and a merge of thrice that."""
-LINK_SHARE = 0.3
-"""The share of the median uplink that rounds may take. The load is uneven: a member that
-synchronizes several fragments sends more than twice the average."""
-LINK_SHARE_MAX = 0.4
-"""A member thins its payloads if they would take more of its own uplink than this."""
-LINK_SHARE_SPARE = 0.05
-"""It sends denser ones as long as they take less than this."""
-SPARE_PERIOD_S = 5.0
-"""A longer period brings no more room for that, since denser payloads would lengthen it further."""
 DENSITY_FILLED = 1 / 16
 """Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
 slow merge lengthens the period, whose denser payloads make the next merge slower still. Not
 so with a spreader, which passes a merge on at once."""
+DIVIDED_MIN_S = 2.0
+"""A divided batch shortens the period as long as that density fits, and down to this time. Each
+round also costs processor time and writes."""
+PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
+"""The fastest learners with this share of the throughput set the pace. Where the batch is divided,
+the others keep the work that misses a round, so fewer need to be awaited."""
 EMBEDDING_FACTOR_MAX = 8.0
 GRACE_MARGIN_S = 3.0
 """The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
+INCLUDED_RATIO = 6.0
+"""A slow learner is in a round only if it has ended a step since the last merge. Where the batch is
+divided, the period leaves time for that to one that is up to this much slower."""
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for it costs less than a snapshot per step."""
 UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
@@ -100,7 +92,7 @@ class Measurements:
     sync_s: float
     """The usual time from the opening of a round until we hold its merge."""
     scale: "Scale | None" = None
-    """The swarm's size and the run's length, in a run that scales its settings."""
+    """The swarm's size and the run's length, in a run that fills its links."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,6 +104,13 @@ class Scale:
     run_s: float
     """How long the whole run takes at the swarm's speed."""
     rates_follow_length: bool = False
+    steers: bool = True
+    """Whether batch and rates follow the plan. A script's do not."""
+    batch_steps: int = 1
+    """The steps into which the spec's batch is divided."""
+    own_least_steps: int = 1
+    pace_least_steps: int = 1
+    """The fewest steps of an update that keep our device busy, and that of the fastest learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,6 +130,7 @@ class RoundPlan:
     """The factors on this learner's batch and rates, in a run that scales them."""
     lead_steps: int = LEAD_STEPS
     """The steps that a learner at the pace takes at once."""
+    pace_share: float = PACE_SHARE
     dense_s: float = 0.0
     """The time that the slowest member needs to upload the model at a byte per value."""
     wait_s: float = 0.0
@@ -151,44 +151,39 @@ class RoundPlan:
         return self.slow_step_s + GRACE_MARGIN_S
 
     def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
-        """Whether learners with half of the throughput are in step H, given (steps, step time)
+        """Whether learners that can set the pace are in step H, given (steps, step time)
         of each. The median learner suffices too, so that a false claim of speed blocks nothing."""
         due = schedule.window(self.times, fragment, version, self.lead_steps).opens
         done = sum(_speed(step_s) for steps, step_s in learners if steps >= due)
-        if done and 2 * done >= sum(_speed(step_s) for _, step_s in learners):
+        if done and done >= self.pace_share * sum(_speed(step_s) for _, step_s in learners):
             return True
         counts = [steps for steps, _ in learners]
         return schedule.is_due(self.median_times, fragment, version, counts, LEAD_STEPS)
 
 
+Plan = TypeVar("Plan", bound=RoundPlan)
+
+
 def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
     """Plans the rounds. `least` has the spec's H and tau. It needs one learner's step time."""
-    pace_s = pace_of(measured.steps_s)
-    least_s = least.inner_steps * pace_s
-    period_s, period_reason = least_s, "the fewest steps that the run allows"
+    is_divided = measured.scale and measured.scale.batch_steps > 1
+    pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
+    pace_s = pace_of(measured.steps_s, pace_share)
     fills_links = measured.scale and payloads.density and measured.uplinks
     budget = _budget_of(least, payloads, measured) if fills_links else None
-    if least.slack_steps:
-        period_reason = "fixed, because the run paces its merges"
-    else:
-        bounds = _full_bounds(budget, measured) if budget else _bounds(payloads, measured, pace_s)
-        if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
-            bounds.append(_dense_bound(least, payloads, measured))
-        period_s, period_reason = max((period_s, period_reason), *bounds)
-    budget_s = min(period_s, max(least_s, PERIOD_LONG_S))
-    if budget and payloads.features.fits_payloads and not budget.has_spreader:
-        filled_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured))
-        budget_s = min(budget_s, max(least_s, filled_s))
-    density: float | None
-    if budget and measured.own_uplink:
-        density, density_reason = _full_density(budget, measured, budget_s)
-    else:
-        density, density_reason = _density(payloads, measured, budget_s)
+    least_s = _least_s(least, budget, measured, pace_s)
+    period_s, period_reason = least_s, "fixed, because the run paces its merges"
+    if payloads.features.always_fills_links or not least.slack_steps:
+        bounds = _bounds(least, budget, payloads, measured, pace_s)
+        period_s, period_reason = max((least_s, "the fewest steps that the run allows"), *bounds)
+    density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
     def in_steps_of(step_s: float) -> SyncTimes:
+        steps = max(least.inner_steps, round(period_s / step_s))
         return replace(
             least,
-            inner_steps=max(least.inner_steps, round(period_s / step_s)),
+            inner_steps=steps,
+            slack_steps=least.slack_steps * steps // least.inner_steps,
             overlap_steps=max(least.overlap_steps, math.ceil(measured.sync_s / step_s)),
         )
 
@@ -196,36 +191,43 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         times=in_steps_of(pace_s),
         median_times=in_steps_of(max(pace_s, statistics.median_low(measured.steps_s))),
         pace_s=pace_s,
+        pace_share=pace_share,
         sync_s=measured.sync_s,
         period_reason=period_reason,
         density=density,
         density_reason=density_reason,
     )
-    return _scaled(plan, payloads, measured, measured.scale) if measured.scale else plan
+    if not (measured.scale and measured.scale.steers):
+        return plan
+    dense_s = payloads.num_values / slowest_awaited(measured)
+    return scaled(replace(plan, dense_s=dense_s), measured.scale)
 
 
-def pace_of(steps_s: Sequence[float]) -> float:
+def pace_of(steps_s: Sequence[float], share: float = PACE_SHARE) -> float:
     """Returns the median step time, weighted by throughput. With the plain median, one GPU among
     laptops would make hundreds of steps between merges."""
-    return 1 / schedule.self_weighted_median([_speed(step_s) for step_s in steps_s])
+    return 1 / schedule.self_weighted_median([_speed(step_s) for step_s in steps_s], share)
 
 
 def _speed(step_s: float) -> float:
     return 1 / max(step_s, STEP_MIN_S)
 
 
-def _scaled(plan: RoundPlan, payloads: Payloads, measured: Measurements, scale: Scale) -> RoundPlan:
+def scaled(plan: Plan, scale: Scale) -> Plan:
+    """Adds the factors on batch and rates to the plan of any strategy."""
+
     def batch_factor(step_s: float) -> int:
         return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
 
-    own = batch_factor(scale.own_step_s) if scale.own_step_s else 1
-    run_steps = scale.run_s / plan.pace_s if scale.rates_follow_length else math.inf
+    own = max(scale.own_least_steps, batch_factor(scale.own_step_s) if scale.own_step_s else 1)
+    batches, run_steps = own / scale.batch_steps, scale.run_s / plan.pace_s
+    if not scale.rates_follow_length:
+        batches, run_steps = scaling.rated_batches(batches, run_steps), math.inf
     return replace(
         plan,
         batch_factor=own,
-        rate_factor=scaling.rate_factor(own, scale.effective_members, run_steps),
-        lead_steps=batch_factor(plan.pace_s),
-        dense_s=payloads.num_values / slowest_awaited(measured),
+        rate_factor=scaling.rate_factor(batches, scale.effective_members, run_steps),
+        lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
     )
 
 
@@ -247,40 +249,51 @@ def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> 
     )
 
 
-def _full_bounds(budget: LinkBudget, measured: Measurements) -> list[tuple[float, str]]:
-    uplink, sync_s = _median_uplink(measured), measured.sync_s
-    link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
-    return [
-        (SYNCS_PER_FULL_PERIOD * sync_s, f"lengthened, because a merge takes {sync_s:.1f} s"),
-        (link_s, f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"),
-    ]
-
-
-def _full_density(budget: LinkBudget, measured: Measurements, period_s: float) -> tuple[float, str]:
-    """Returns the density that fills our uplink, or the median one, as all download our part."""
-    uplink = min(measured.own_uplink, _median_uplink(measured))
-    whose = "this uplink" if uplink == measured.own_uplink else "the median uplink"
-    return budget.density(period_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"
-
-
 def _median_uplink(measured: Measurements) -> float:
     return max(UPLINK_MIN, statistics.median_high(measured.uplinks))
 
 
-def _bounds(payloads: Payloads, measured: Measurements, pace_s: float) -> list[tuple[float, str]]:
+def _least_s(
+    least: SyncTimes, budget: LinkBudget | None, measured: Measurements, pace_s: float
+) -> float:
+    """Returns the time of H updates. Those of a divided batch count only while the links have room
+    for so many rounds."""
+    steps_s, scale = least.inner_steps * pace_s, measured.scale
+    if scale is None:
+        return steps_s
+    room_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured)) if budget else math.inf
+    return min(
+        scale.batch_steps * steps_s, max(scale.pace_least_steps * steps_s, room_s, DIVIDED_MIN_S)
+    )
+
+
+def _bounds(
+    least: SyncTimes,
+    budget: LinkBudget | None,
+    payloads: Payloads,
+    measured: Measurements,
+    pace_s: float,
+) -> list[tuple[float, str]]:
     """Returns the lower bounds on the period, each with its reason."""
     sync_s = measured.sync_s
-    usual_s = min(SYNCS_PER_PERIOD * sync_s - pace_s, PERIOD_LONG_S)
-    hidden_s = max(usual_s, SYNCS_PER_PERIOD_MIN * sync_s)
+    hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
+    if (scale := measured.scale) and scale.batch_steps > 1:
+        slow_s = max(
+            each for each in (pace_s, *measured.steps_s) if each <= INCLUDED_RATIO * pace_s
+        )
+        if slow_s > SLOW_RATIO * pace_s:
+            included_s = hidden_s + scale.pace_least_steps * slow_s
+            bounds.append((included_s, "lengthened, so that slow learners are in every round"))
     if payloads.density and measured.uplinks:
         uplink = _median_uplink(measured)
-        upload_s, sparsest_s = (
-            COPIES * payloads.num_bytes(density) / uplink / LINK_SHARE
-            for density in (payloads.density, DENSITY_MIN)
-        )
-        reason = f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"
-        bounds.append((min(upload_s, max(sparsest_s, PERIOD_LONG_S)), reason))
+        if budget:
+            link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
+        else:
+            link_s = fixed_share.link_s(payloads.num_values, payloads.density, uplink)
+        bounds.append((link_s, f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"))
+    if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
+        bounds.append(_dense_bound(least, payloads, measured))
     return bounds
 
 
@@ -292,27 +305,23 @@ def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -
 
 
 def _density(
-    payloads: Payloads, measured: Measurements, period_s: float
+    budget: LinkBudget | None,
+    payloads: Payloads,
+    measured: Measurements,
+    least_s: float,
+    period_s: float,
 ) -> tuple[float | None, str]:
-    density, uplink = payloads.density, measured.own_uplink
+    """Returns the density that fills our uplink, or the median one, as all download our part."""
+    density, own = payloads.density, measured.own_uplink
     if density is None:
         return None, "the run's codec is dense"
-    if not uplink:
+    if not own:
         return density, "the run's setting; this uplink is not measured yet"
-    room = period_s / COPIES * uplink * LINK_SHARE_MAX
-    # Everybody downloads what we add, and a downlink is at least as fast as its uplink.
-    spare = (
-        min(period_s, SPARE_PERIOD_S) / COPIES * min([uplink * LINK_SHARE_SPARE, *measured.uplinks])
-    )
-    reason = f"the run's setting; it fits this uplink of {mbit_s_of(uplink)}"
-    while density / 2 >= DENSITY_MIN and payloads.num_bytes(density) > room:
-        density, reason = density / 2, f"lowered to fit this uplink of {mbit_s_of(uplink)}"
-    while 2 * density <= DENSITY_MAX and payloads.num_bytes(2 * density) <= spare:
-        density *= 2
-        reason = f"raised, because this uplink of {mbit_s_of(uplink)} has room"
-    return density, reason
-
-
-def mbit_s_of(bytes_per_s: float) -> str:
-    mbit_s = bytes_per_s * 8e-6
-    return f"{mbit_s:,.{1 if mbit_s < 10 else 0}f} Mbit/s"
+    room_s = min(period_s, max(least_s, PERIOD_LONG_S))
+    if budget is None:
+        return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)
+    median = _median_uplink(measured)
+    if payloads.features.fits_payloads and not budget.has_spreader:
+        room_s = min(room_s, max(least_s, budget.period_s(DENSITY_FILLED, median)))
+    uplink, whose = (own, "this uplink") if own <= median else (median, "the median uplink")
+    return budget.density(room_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"

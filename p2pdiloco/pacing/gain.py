@@ -4,7 +4,7 @@ That depends on how often it exchanges each value. In `benchmarks.worth`, four e
 beat one machine in a run with 46 merges, in which an uplink could carry 125 bits per trained
 parameter. The limits below lie under that, and are rough: no shorter run was measured.
 
-For an adapter under the rules of 0.4 there is a forecast of the speed-up instead, which was fitted
+For an adapter since the rules of 0.4 there is a forecast of the speed-up instead, which was fitted
 to the fine-tuning cells of that benchmark.
 """
 
@@ -16,8 +16,9 @@ MERGES_MIN = 20
 DOMINANT_SHARE = 0.5
 """A member with more of the throughput than this leaves the swarm little to gain, and so little to
 lose. Both limits rise in proportion to its share, to at most twice their value."""
-MEMBERS_EXPONENT = 2 / 3
-"""On free links, n members learn about n to this power times as fast as one."""
+MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
+"""On free links, n members learn about n to this power times as fast as one, with whole and with
+divided batches."""
 TURNOVERS_HALF = 12.0
 """They get half of that gain in a run that merges each value this many times."""
 END_PERIODS = 2.0
@@ -45,6 +46,7 @@ class GainEstimate:
     """The fastest member's share of the throughput."""
     merge_density: float | None = None
     """The share of the values that a merge carries, in a run for which the forecast holds."""
+    divides_batch: bool = False
 
     @property
     def speed_up(self) -> float | None:
@@ -62,7 +64,8 @@ class GainEstimate:
 
     @property
     def _gain_max(self) -> float:
-        return math.pow(self.fastest_share, -MEMBERS_EXPONENT) - 1
+        exponent = MEMBERS_EXPONENT_DIVIDED if self.divides_batch else MEMBERS_EXPONENT
+        return math.pow(self.fastest_share, -exponent) - 1
 
     @property
     def bits_per_parameter(self) -> float | None:
@@ -115,10 +118,12 @@ class GainWarning:
     def __init__(self) -> None:
         self.poor: GainEstimate | None = None
         """The estimate to warn of. It changes at most once in `STEADY_S`."""
+        self.newest: GainEstimate | None = None
         self._was_poor, self._since = False, -math.inf
 
     def add(self, now: float, estimate: GainEstimate | None) -> None:
         """Records an estimate, which is None while there is nothing to estimate."""
+        self.newest = estimate
         is_poor = estimate is not None and estimate.margin < (ALL_CLEAR_MARGIN if self.poor else 1)
         if is_poor != self._was_poor:
             self._was_poor, self._since = is_poor, now

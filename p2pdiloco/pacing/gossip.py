@@ -9,15 +9,14 @@ import math
 import statistics
 from dataclasses import dataclass, replace
 
-from p2pdiloco.pacing import scaling
 from p2pdiloco.pacing.adaptive import (
     STEP_MIN_S,
     UPLINK_MIN,
     Measurements,
     RoundPlan,
-    Scale,
-    mbit_s_of,
+    scaled,
 )
+from p2pdiloco.pacing.link_budget import mbit_s_of
 from p2pdiloco.pacing.schedule import SyncTimes
 
 LINK_SHARE = 0.7
@@ -109,8 +108,9 @@ def plan_mixes(
     link_s = (sizes.mix1_bytes(num_members, DENSITY_USUAL) + control_bytes) / (LINK_SHARE * uplink)
     whose = "the median uplink" if measured.uplinks else "an assumed uplink"
     slow_s = min(SLOW_STEPS * max(measured.steps_s), SLOW_PERIOD_STEPS_MAX * pace_s)
+    update_steps = measured.scale.pace_least_steps if measured.scale else 1
     bounds = [
-        (least.inner_steps, "the fewest steps that the run allows"),
+        (least.inner_steps * update_steps, "the fewest steps that the run allows"),
         (round(PERIOD_MIN_S / pace_s), "lengthened, because an exchange takes its time"),
         (round(slow_s / pace_s), "lengthened, so that the slowest learner takes part"),
         (math.ceil(link_s / pace_s), f"lengthened to fit {whose} of {mbit_s_of(uplink)}"),
@@ -140,17 +140,10 @@ def plan_mixes(
         mix2_rounds=mix2_rounds,
         dense_s=sizes.last_bytes / max(UPLINK_MIN, min(measured.uplinks, default=uplink)),
     )
-    return _scaled(plan, measured.scale) if measured.scale else plan
-
-
-def _scaled(plan: MixPlan, scale: Scale) -> MixPlan:
-    def batch_factor(step_s: float) -> int:
-        step_s = max(STEP_MIN_S, step_s)
-        return scaling.batch_factor(plan.period_s / step_s, scale.run_s / step_s)
-
-    own = batch_factor(scale.own_step_s) if scale.own_step_s else 1
-    rate = scaling.rate_factor(own, min(SCALED_MEMBERS_MAX, scale.effective_members))
-    return replace(plan, batch_factor=own, rate_factor=rate, lead_steps=batch_factor(plan.pace_s))
+    if not (scale := measured.scale):
+        return plan
+    members = min(SCALED_MEMBERS_MAX, scale.effective_members)
+    return scaled(plan, replace(scale, effective_members=members))
 
 
 def _density(

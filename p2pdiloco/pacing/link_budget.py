@@ -1,4 +1,4 @@
-"""Fills the uplinks with rounds, in a run that scales its settings.
+"""Fills the uplinks with rounds.
 
 At equal bytes, often and thin trains about as well as seldom and thick, or better. So the period is
 as short as the time and the messages of a round allow, and the density takes up the rest.
@@ -17,6 +17,9 @@ LINK_SHARE = 0.8
 FLIGHT_SHARE = 0.33
 """A round's uploads follow one another, and together may take this share of the period. What is
 learnt meanwhile counts for less."""
+PERIOD_LONG_S = 40.0
+"""Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
+frequent sparse merges train better than rare dense ones."""
 ROUND_BYTES, MESSAGE_SHARE = 1200, 0.15
 """The messages that a member sends for one round, and the share of its uplink that they get."""
 
@@ -68,3 +71,8 @@ def sparse_bytes(num_values: int, density: float) -> float:
 def merge_density(density: float, num_members: int) -> float:
     """Returns the density to which a merge is cut, since the union of contributions fills in."""
     return min(2 * DENSITY_MAX, density * min(WIDENING_MAX, num_members))
+
+
+def mbit_s_of(bytes_per_s: float) -> str:
+    mbit_s = bytes_per_s * 8e-6
+    return f"{mbit_s:,.{1 if mbit_s < 10 else 0}f} Mbit/s"

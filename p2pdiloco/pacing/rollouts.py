@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from p2pdiloco.pacing import adaptive
 from p2pdiloco.pacing.adaptive import Measurements, Payloads, RoundPlan
-from p2pdiloco.pacing.link_budget import DENSE, FLIGHT_SHARE, LinkBudget
+from p2pdiloco.pacing.link_budget import DENSE, FLIGHT_SHARE, LinkBudget, mbit_s_of
 from p2pdiloco.pacing.schedule import SyncTimes
 
 WAIT_SHARE = 0.15
@@ -58,7 +58,7 @@ def plan_waits(
     elif payloads.density:
         density = max(payloads.density, budget.density(allowed_s / FLIGHT_SHARE, uplink))
         wait_s = FLIGHT_SHARE * budget.period_s(density, uplink)
-        reason = f"lowered to fit the slowest uplink of {adaptive.mbit_s_of(uplink)}"
+        reason = f"lowered to fit the slowest uplink of {mbit_s_of(uplink)}"
     return RolloutPlan(
         times=times,
         median_times=times,

@@ -58,11 +58,11 @@ class Clocks:
     sync_s: Average = field(default_factory=Average)
 
 
-def self_weighted_median(amounts: Sequence[float]) -> float:
-    """Returns the largest amount that, with all larger ones, makes up half of the sum."""
-    ordered, half = sorted(amounts, reverse=True), sum(amounts) / 2
+def self_weighted_median(amounts: Sequence[float], share: float = 0.5) -> float:
+    """Returns the largest amount that, with all larger ones, makes up this share of the sum."""
+    ordered, part = sorted(amounts, reverse=True), share * sum(amounts)
     return next(
-        each for each, sum_ in zip(ordered, accumulate(ordered), strict=True) if sum_ >= half
+        each for each, sum_ in zip(ordered, accumulate(ordered), strict=True) if sum_ >= part
     )
 
 

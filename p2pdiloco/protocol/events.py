@@ -75,6 +75,9 @@ class MachineMeasured:
 class LearnerStarted:
     """A learner process is ready to receive fragments; it holds none yet."""
 
+    overhead_s: float = 0.0
+    """The part of an update's time that does not grow with its batch."""
+
 
 @dataclass(frozen=True, slots=True)
 class LearnerStopped:

@@ -134,6 +134,7 @@ class Heartbeats:
             batches_tag=state.learner.batches_tag,
             is_checking=bool(state.trial.fragments),
             is_resting=state.learner.is_resting,
+            least_steps=state.least_steps if state.least_steps > 1 else 0,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
             refuses_work=state.config.features.announces_refusals

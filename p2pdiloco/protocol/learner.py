@@ -23,7 +23,7 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 
 def learner_started(node: CoreState) -> None:
-    node.learner_alive, node.learner.steering = True, SteerLearner()
+    node.learner_alive, node.learner.steering = True, SteerLearner(1.0, node.config.batch_steps)
     if node.pauses_learner:
         node.do(PauseLearner(True))
     if node.learner.amendment != Amendment():
@@ -66,7 +66,10 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
         node.step_s += STEP_SMOOTHING * (event.step_s - node.step_s)
     else:
         node.step_s = event.step_s
-    node.learner.stepped_at = node.now
+    learner = node.learner
+    learner.stepped_at = node.now
+    overhead_s = learner.overhead_s / learner.steering.batch_factor
+    learner.net_step_s.add(max(0.0, event.step_s - overhead_s))
     node.tokens_per_s = event.tokens / (event.steps * event.step_s) if event.step_s else 0.0
     if event.tokens_per_s is not None:
         node.tokens_per_s = event.tokens_per_s

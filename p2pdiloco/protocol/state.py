@@ -10,11 +10,11 @@ from enum import Enum
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.features import Features, features_of
-from p2pdiloco.pacing import schedule
+from p2pdiloco.pacing import scaling, schedule
 from p2pdiloco.pacing.adaptive import Payloads, RoundPlan
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.policies import TOKENS_FULL
-from p2pdiloco.pacing.schedule import Clocks, SyncTimes
+from p2pdiloco.pacing.schedule import Average, Clocks, SyncTimes
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.credentials import Credential
@@ -54,6 +54,8 @@ ASIDE_S = 600.0
 """A node on which the owner's code fails stays out of the rounds for this long, and tries again."""
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
+NET_STEP_SMOOTHING = 1 / 16
+"""The batch should not change with a few long examples."""
 REFUSALS_KEPT = 64
 """The most reasons kept, since they may quote peers. The rarest are counted together."""
 
@@ -109,6 +111,8 @@ class NodeConfig:
     """Whether the learning rates fall to zero at the run's end."""
     autoscales: bool = False
     """Whether batch, rates and outer step follow the plan and the number of members."""
+    batch_steps: int = 1
+    """The steps into which the spec's batch is divided."""
     pretrains: bool = False
     """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
     wants_credit: bool = False
@@ -118,6 +122,19 @@ class NodeConfig:
     """Whether this node only follows and serves the merges."""
     machine: int = 0
     """A tag that the nodes of one machine share; with 0 a node is a machine of its own."""
+
+    @property
+    def divides_batch(self) -> bool:
+        return self.autoscales and self.batch_steps > 1
+
+    @property
+    def fills_links(self) -> bool:
+        return self.autoscales or (self.features.always_fills_links and not self.rolls_out)
+
+    @property
+    def keeps_appointments(self) -> bool:
+        """Whether a merge that pacing has put off shortens the next period."""
+        return self.times.slack_steps > 0 and not self.fills_links
 
     @property
     def features(self) -> Features:
@@ -190,6 +207,9 @@ class LearnerView:
     """The ledger after an attached script's last step, until that script has left."""
     amendment: Amendment = field(default_factory=Amendment)
     steering: SteerLearner = field(default_factory=SteerLearner)
+    overhead_s: float = 0.0
+    net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
+    """The fixed cost of an update, and the time of a step without it."""
     run_tokens: float = 0.0
     """The progress that its rates follow: the merged tokens, and an estimate of those under way."""
 
@@ -489,6 +509,19 @@ class CoreState:
         """Returns one heartbeat of each member, with the speed that it is believed to have."""
         return ready
 
+    @property
+    def least_steps(self) -> int:
+        """The fewest steps of an update that keep our device busy; 1 until that is measured."""
+        if (step_s := self.learner.net_step_s.value) is None:
+            return 1
+        return scaling.least_steps(self.learner.overhead_s, step_s, self.config.batch_steps)
+
+    def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
+        """Returns `least_steps` of the fastest learner. The spec's batch bounds a false claim."""
+        learners = [(self.step_s, self.least_steps), *((h.step_s, h.least_steps) for h in heard)]
+        _, steps = min((each for each in learners if each[0]), default=(0.0, 1))
+        return min(max(1, steps), self.config.batch_steps)
+
     def swarm_step_s(self) -> float:
         """Returns the median step time of this learner and (a sample of) the other ready ones."""
         heard = self.believed(self.membership.ready(self.now))
@@ -516,7 +549,7 @@ class CoreState:
     def offset(self, register: FragmentProgress) -> int:
         """Returns by how many steps the newest merge was behind schedule."""
         times, chain = self.config.times, register.chain
-        if chain is None or not times.slack_steps:
+        if chain is None or not self.config.keeps_appointments:
             return 0
         if register.paced[0] != chain.digest:
             offset = 0
@@ -530,6 +563,8 @@ class CoreState:
         """Returns the range of steps in which the next round should open."""
         times, p = self.times, register.index
         early = (
-            self.plan.lead_steps if self.plan and not times.slack_steps else self.offset(register)
+            self.plan.lead_steps
+            if self.plan and not self.config.keeps_appointments
+            else self.offset(register)
         )
         return schedule.window(times, p, register.version, early)

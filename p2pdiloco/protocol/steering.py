@@ -26,7 +26,7 @@ def steer(node: CoreState, tokens_merged: int) -> None:
         return
     node.learner.run_tokens = tokens_merged + _tokens_unmerged(node)
     decay = decay_at(node.learner.run_tokens, node.end_tokens) if node.config.decays else 1.0
-    wanted = SteerLearner(decay)
+    wanted = SteerLearner(decay, 1 if node.config.autoscales else node.config.batch_steps)
     if node.config.autoscales and node.plan:
         wanted = SteerLearner(decay * node.plan.rate_factor, node.plan.batch_factor)
     if node.learner_alive and wanted != node.learner.steering:

@@ -173,6 +173,8 @@ class Heartbeat:
     """Whether a sender that waits for the start could take its first step."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some lone work."""
+    least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The steps of an update that keep the sender's device busy, if more than one."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A tag that the nodes of one machine share. Earlier releases ignore it."""
 

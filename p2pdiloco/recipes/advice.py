@@ -77,7 +77,7 @@ def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None
 def merge_rule_warning(spec: RunSpec) -> str | None:
     """Returns a sentence if the merge rule does not suit the codec or autoscale."""
     sync = spec.sync
-    if spec.autoscales and sync.merge != "mean":
+    if spec.autoscales and sync.merge not in ("mean", "normalized"):
         return (
             f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
             'the outer step for "mean"; set sync.merge = "mean" or inner.autoscale = false'
@@ -131,11 +131,14 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
 
 
 def _idle_warning(draft: RunSpec) -> str | None:
-    """Names a key that would do nothing but shut out the nodes of 0.3.0."""
-    if draft.outer.trend_decay and not with_defaults(draft).autoscales:
-        return (
-            "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
-        )
+    """Names a key that would do nothing but shut out older nodes."""
+    is_set = {
+        "outer.trend_decay": draft.outer.trend_decay > 0,
+        "inner.batch_divisor": draft.inner.batch_divisor > 1 and not draft.sync.gossips,
+    }
+    for key in filter(is_set.get, is_set):
+        if not with_defaults(draft).autoscales:
+            return f"{key} has no effect in a run that does not scale its settings; remove it"
     if draft.sync.rules != SyncSpec().rules and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None

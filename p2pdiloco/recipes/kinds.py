@@ -1,4 +1,4 @@
-"""The recipes of `defaults = "0.4"` and "0.3": one function for each kind of run.
+"""The recipes of `defaults = "0.3"` and later: one function for each kind of run.
 
 A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
 its base and overrides keys.
@@ -20,12 +20,31 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 def recipe_for(draft: RunSpec) -> Recipe:
     """Chooses by defaults, model, adapter, task, rl, sync.strategy and sync.pacing, and by no other
     key."""
-    recipe = _recipe_of_0_3(draft)
-    if draft.defaults in (None, "0.3") or draft.sync.strategy != "quorum":
-        return recipe
-    rules = {"sync.rules": draft.defaults}
+    if draft.defaults in (None, "0.3"):
+        return _recipe_of_0_3(draft)
+    return _recipe_of_0_4(draft) if draft.defaults == "0.4" else _recipe(draft)
+
+
+def _recipe(draft: RunSpec) -> Recipe:
+    """Pacing changes no other setting. Only a language model's adapter was tuned for 0.5."""
+    rules, strategy = {"sync.rules": "0.5"}, draft.sync.strategy
     if draft.rl:
-        return recipe | planned_rl(draft.model.checkpoint is not None) | rules
+        return _recipe_of_0_4(draft) | rules
+    adapts_text = draft.adapter and draft.traits.has_sequences
+    if strategy != "quorum":
+        return _recipe_of_0_3(draft) | (
+            gossiped_adapter() if adapts_text and draft.sync.gossips else {}
+        )
+    recipe = _quorum_recipe(draft) | rules | (scaled_adapter() if draft.adapter else {})
+    return recipe | divided_batch() if adapts_text else recipe
+
+
+def _recipe_of_0_4(draft: RunSpec) -> Recipe:
+    recipe, rules = _recipe_of_0_3(draft), {"sync.rules": "0.4"}
+    if draft.sync.strategy != "quorum":
+        return recipe
+    if draft.rl:
+        return recipe | rules | planned_rl(draft.model.checkpoint is not None)
     is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
     return recipe | rules | (scaled_adapter() if is_scaled_adapter else {})
 
@@ -137,6 +156,23 @@ def scaled_adapter() -> Recipe:
         "sync.wire": "sparse",
         "sync.inner_steps": 4,
         "sync.num_fragments": 4,
+    }
+
+
+def divided_batch() -> Recipe:
+    """Fine-tuning learns more per example from small batches, so the members divide the batch.
+    Inner momentum would hold back a slow learner's few gradients until they are stale."""
+    return {"inner.batch_divisor": 4, "inner.betas": (0.5, 0.95), "sync.merge": "normalized"}
+
+
+def gossiped_adapter() -> Recipe:
+    """The same in gossip, where outer momentum takes the place of the trend."""
+    return {
+        "inner.batch_divisor": 4,
+        "inner.betas": (0.5, 0.95),
+        "outer.momentum": 0.3,
+        "sync.inner_steps": 2,
+        "sync.num_fragments": 1,
     }
 
 

@@ -77,6 +77,7 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
         settings["security.by_invite"] = given.get("security.by_invite", False)
     if not (settings["inner.autoscale"] and settings["sync.adaptive"]):
         settings["outer.trend_decay"] = own["outer.trend_decay"]
+        settings["inner.batch_divisor"] = own["inner.batch_divisor"]
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)

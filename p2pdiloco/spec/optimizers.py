@@ -1,5 +1,6 @@
 """The tables [inner] and [outer] of the run spec."""
 
+import math
 from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
@@ -32,12 +33,24 @@ class InnerSpec(Section):
     """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
+    batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)
+    """With autoscale: a member may divide batch_size by up to this, as far as its device stays busy
+    and the examples divide evenly. Steps then count the smallest of these batches."""
     autoscale: bool = added(False)
     """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
     with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
-    has no effect on rl, scripts and paced runs."""
+    has no effect on rl and scripts, or on paced runs before the rules "0.5"."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
+
+    @property
+    def batch_steps(self) -> int:
+        """The steps that an update of `batch_size` examples counts as."""
+        return math.gcd(self.batch_size, self.batch_divisor)
+
+    @property
+    def step_examples(self) -> int:
+        return self.batch_size // self.batch_steps
 
     @model_validator(mode="after")
     def _decay_after_warmup(self, info: ValidationInfo) -> Self:

@@ -264,7 +264,7 @@ class RunSpec(Section):
     @property
     def step_tokens_max(self) -> int:
         """The most tokens that one inner step of an honest learner has."""
-        rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.batch_size
+        rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.step_examples
         row_tokens = self.data.sequence_length if self.traits.has_sequences else 1
         return self.limits.max_step_tokens or rows * row_tokens
 
@@ -287,7 +287,9 @@ class RunSpec(Section):
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the rules, the start and the trend need."""
+        """The protocol that the rules, the batch, the start and the trend need."""
+        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
+            return RULES_PROTOCOL_VERSIONS["0.5"]
         version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
         start = self.adapter and self.adapter.start
         has_newer_key = self.sync.wait_for or self.outer.trend_decay or start
@@ -301,7 +303,8 @@ class RunSpec(Section):
     def can_autoscale(self) -> bool:
         """Whether the periods are free to follow the links, and the learners are ours to steer."""
         sync = self.sync
-        return sync.strategy == "quorum" and not sync.slack_steps and self.traits.is_steered
+        is_free = self.features.always_fills_links or not sync.slack_steps
+        return sync.strategy == "quorum" and is_free and self.traits.is_steered
 
     @property
     def autoscales(self) -> bool:

@@ -26,7 +26,8 @@ class SyncSpec(Section):
     H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
     """For quorum with adaptive: the release whose rules time the rounds.
-    With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner."""
+    With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner.
+    With "0.5", paced runs and scripts fill the links too."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
@@ -43,6 +44,7 @@ class SyncSpec(Section):
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
     merge: MergeRuleName = "rda"
     """`rda`: average radius and direction apart; `mean`: plain average (embeddings always);
+    `normalized`: like `mean`, but a token counts the same on a slow machine;
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
     wire: CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
@@ -86,7 +88,8 @@ class SyncSpec(Section):
     """For pacing `tokens`: tokens after which a learner stops asking to defer the merge."""
     slack_steps: int = Field(default=0, ge=0)
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
-    between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average."""
+    between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
+    In adaptive rounds under the rules "0.5" it only lengthens a period, and grows with it."""
 
     @property
     def gossips(self) -> bool:

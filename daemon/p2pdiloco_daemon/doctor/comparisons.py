@@ -113,7 +113,7 @@ def measure_speed(run: SampleRun, device: str) -> list[Speed]:
     assert isinstance(trainer, InnerLoop)
     with _watching_memory(device, before) as peak_bytes:
         for factor in BATCH_FACTORS:
-            trainer.steer(1.0, factor)
+            trainer.steer(1.0, factor * run.spec.inner.batch_steps)
             trainer.step()  # loads kernels and allocates
             started = time.perf_counter()
             num_tokens = trainer.step().tokens

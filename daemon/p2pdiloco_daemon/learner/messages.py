@@ -247,6 +247,8 @@ class Ready:
     device: str
     step: int
     """Inner steps that its checkpoint remembers."""
+    overhead_s: float = 0.0
+    """The fixed cost of an update, in a run that divides its batch."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,12 @@ It exits on `Stop` or when the control socket closes. Its arguments are CONTROL_
 its first message is `Start`.
 """
 
+import math
 import os
 import signal
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,6 +21,7 @@ import torch
 
 from p2pdiloco.errors import P2PDilocoError, StoreError, one_line
 from p2pdiloco.learn.compiled import CompiledLayers
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, is_out_of_memory
 from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
@@ -61,6 +64,7 @@ class _Rank:
     why_fit: str
     checkpoint_problem: str | None
     compiled: CompiledLayers | None
+    overhead_s: float
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -154,10 +158,12 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
 
 def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
     torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
-    compiled = None
+    compiled, overhead_s = None, math.inf  # several ranks have divided the batch already
+    if isinstance(trainer, InnerLoop) and trainer.parallelism.is_alone:
+        overhead_s = trainer.measure_overhead_s(time.perf_counter)
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
-    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
+    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled, overhead_s)
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
@@ -184,7 +190,9 @@ def _lead(
     if local.checkpoint_problem:
         control.post(messages.CheckpointFailed(local.checkpoint_problem))
     size = num_parameters(local.trainer.model)
-    control.post(messages.Ready(size, _describe_devices(start), trainer.num_steps))
+    control.post(
+        messages.Ready(size, _describe_devices(start), trainer.num_steps, local.overhead_s)
+    )
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     process = LearnerProcess(

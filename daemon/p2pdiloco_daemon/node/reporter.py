@@ -301,7 +301,9 @@ class Reporter:
             return None
         decays = state.config.decays and state.end_tokens
         decay = decay_at(state.learner.run_tokens, state.end_tokens) if decays else None
-        return view.Plan.of(state.plan, state.step_s, scales=state.config.autoscales, decay=decay)
+        update_s, gain = state.least_steps * state.step_s, self._gain.newest
+        plan = view.Plan.of(state.plan, update_s, scales=state.config.autoscales, decay=decay)
+        return replace(plan, speed_up=gain.speed_up if gain else None)
 
     def _pacing(self) -> view.Pacing:
         state, pacer = self.node.state, self.node.state.pacer

@@ -156,6 +156,7 @@ def estimate_gain(
         uplink=statistics.median_high(uplinks) if uplinks else None,
         fastest_share=max(speeds) / throughput,
         merge_density=density and merge_density(density, len(speeds)),
+        divides_batch=state.config.divides_batch,
     )
 
 

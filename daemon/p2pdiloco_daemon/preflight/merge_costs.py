@@ -75,7 +75,7 @@ def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> Mer
     plan that fills the link has allowed for that time already."""
     plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s)
     cost = _cost(spec, step_s, mbit, plan.density)
-    if not (spec.autoscales and plan.density):
+    if not (_fills_links(spec) and plan.density):
         sync_s = ROUND_TRIPS_S + cost.merge_s / spec.sync.num_fragments
         plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, sync_s)
     chosen = {"inner_steps_min": plan.times.inner_steps, "batch_factor": plan.batch_factor}
@@ -84,7 +84,8 @@ def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> Mer
 
 def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
     uplink, sizes = mbit * 1e6 / 8, mix_sizes(spec)
-    measured = Measurements(steps_s=[step_s], uplinks=[uplink], own_uplink=uplink, sync_s=0.0)
+    steps_s = [step_s / spec.inner.batch_steps]
+    measured = Measurements(steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=0.0)
     plan = plan_mixes(sync_times_of(spec), sizes, measured, MEMBERS)
     return MergeCost(
         uplink_mbit=mbit,
@@ -101,26 +102,32 @@ def plan_for(
     run_s: float,
     sync_s: float = ROUND_TRIPS_S,
 ) -> RoundPlan:
-    """Returns the plan of the fastest of members with these step times, and equal uplinks."""
-    uplink = mbit * 1e6 / 8
+    """Returns the plan of the fastest of members with these times for the spec's batch."""
+    uplink, steps_s = mbit * 1e6 / 8, [each / spec.inner.batch_steps for each in steps_s]
     scale = Scale(
         num_members=len(steps_s),
         effective_members=len(steps_s),
         has_spreader=False,
         own_step_s=min(steps_s),
         run_s=run_s,
+        steers=spec.autoscales,
+        batch_steps=spec.inner.batch_steps,
     )
     measured = Measurements(
         steps_s=steps_s,
         uplinks=[uplink] * len(steps_s),
         own_uplink=uplink,
         sync_s=sync_s,
-        scale=scale if spec.autoscales else None,
+        scale=scale if _fills_links(spec) else None,
     )
     times, payloads = sync_times_of(spec), payloads_of(spec)
     if spec.traits.rolls_out:  # The rollouts are not timed, and would make room for more.
         return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))
     return plan_rounds(times, payloads, measured)
+
+
+def _fills_links(spec: RunSpec) -> bool:
+    return spec.autoscales or (spec.features.always_fills_links and spec.overlaps_merges)
 
 
 def _payload_bytes(spec: RunSpec, density: float) -> int:

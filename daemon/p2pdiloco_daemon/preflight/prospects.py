@@ -63,6 +63,7 @@ def estimate_for(
     else:
         [cost] = merge_costs(spec, min(steps_s), run_s, [round(mbit)])
         period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * min(steps_s)
+        period_s /= spec.inner.batch_steps
     return GainEstimate(
         period_s=period_s,
         num_merges=run_s / period_s,
@@ -70,6 +71,7 @@ def estimate_for(
         uplink=mbit * 1e6 / 8,
         fastest_share=1 / sum(min(steps_s) / each for each in steps_s),
         merge_density=density and merge_density(density, len(steps_s)),
+        divides_batch=spec.inner.batch_steps > 1,
     )
 
 

@@ -49,7 +49,7 @@ class Plan:
     density_reason: str
     batch_factor: Annotated[
         int | None,
-        Metric("plan_batch_factor", "Factor on the spec's batch."),
+        Metric("plan_batch_factor", "Steps in one update."),
         Figure("Batch factor", "count", "plan", "(one update counts as this many steps)"),
     ] = None
     rate_factor: Annotated[
@@ -64,6 +64,12 @@ class Plan:
         Figure("Rate after decay", "percent", "plan", "(of the peak; falls to zero at the end)"),
     ] = None
     """None unless the rates decay towards an end."""
+    speed_up: Annotated[
+        float | None,
+        Metric("plan_speed_up", "Forecast of the speed-up over the fastest member alone."),
+        Figure("Expected speed-up", "times", "plan", "(of those here, over the fastest alone)"),
+    ] = None
+    """None with fewer than two learners, and in runs without a forecast."""
     offers: Annotated[str | None, Figure("This learner offers", "text", "plan")]
     """This and `grace_s` are None in gossip, which has no synchronizer."""
 

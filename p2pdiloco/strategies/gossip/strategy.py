@@ -56,6 +56,9 @@ class GossipState(CoreState):
             effective_members=num_members,
             has_spreader=False,
             own_step_s=self.step_s,
+            batch_steps=self.config.batch_steps,
+            own_least_steps=self.least_steps,
+            pace_least_steps=self.pace_least_steps(heard),
             run_s=tokens / (num_members * statistics.median_low(speeds)) if speeds else 0.0,
         )
 

@@ -8,7 +8,7 @@ from functools import cached_property
 from itertools import product
 
 from p2pdiloco.pacing import adaptive, scaling, schedule
-from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.pacing.link_budget import DENSE, PERIOD_LONG_S, merge_density
 from p2pdiloco.pacing.rollouts import plan_waits
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -119,7 +119,7 @@ class QuorumState(CoreState):
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=self.uplink_of(self.me),
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
-            scale=self._scale(heard) if self.config.autoscales else None,
+            scale=self._scale(heard) if self.config.fills_links else None,
         )
         if self.config.rolls_out:
             times, num_members = self.config.times, len(heard) + self.ready
@@ -141,6 +141,10 @@ class QuorumState(CoreState):
             effective_members=max(map(scaling.effective_members, merged), default=1.0),
             has_spreader=spreader_for(self, self.uplink_of(self.me)) is not None,
             own_step_s=self.step_s,
+            batch_steps=self.config.batch_steps,
+            own_least_steps=self.least_steps,
+            pace_least_steps=self.pace_least_steps(heard),
+            steers=self.config.autoscales,
             run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
             rates_follow_length=self.config.pretrains and bool(self.end_tokens and speeds),
         )
@@ -148,7 +152,7 @@ class QuorumState(CoreState):
     def add_sync_time(self, sync_s: float) -> None:
         """Records a merge's duration, clipped so that an outage at most doubles a long period."""
         period_s = self.plan.period_s if self.plan else 0.0
-        self.syncs_s.append(min(sync_s, max(period_s, adaptive.PERIOD_LONG_S)))
+        self.syncs_s.append(min(sync_s, max(period_s, PERIOD_LONG_S)))
 
     def density(self, fragment: int, num_members: int = 1, is_dense: bool = False) -> float | None:
         """Returns the density of our contribution, or of our merge of so many members."""
@@ -204,24 +208,29 @@ class QuorumState(CoreState):
     @property
     def is_slow(self) -> bool:
         """Whether rounds take this learner's last snapshot instead of waiting for its next."""
-        if self.plan is None or self.is_ending or self.config.rolls_out:
+        if self.plan is None or self.config.rolls_out:
             return False
+        is_outpaced = self.least_steps * self.step_s > self.plan.slow_step_s
+        if self.is_ending:  # A step at a rate near zero is not worth the wait.
+            has_decayed = self.config.decays and self._is_at_end() and not self.last_merge_s
+            return is_outpaced and has_decayed and self.config.divides_batch
         update_s = self.learner.steering.batch_factor * self.step_s
         idle_s = self.now - self.learner.stepped_at
         is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * update_s)
-        return is_stalled or bool(self.learner.at_loop_end) or self.step_s > self.plan.slow_step_s
+        return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
 
     def share_to_keep(self, register: QuorumRegister) -> float:
         """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
         same, so a missed period would count twice and is dropped. A slow learner keeps its few
-        steps."""
+        steps, as all do where the batch is divided."""
         head = register.chain.head if register.chain else None
         if not self.config.keep_in_flight or not head or head.parent != register.handed:
             return 0.0
-        periods = SLOW_PERIODS_KEPT if self.config.autoscales else 1
-        if self.is_slow and register.steps <= periods * self.times.inner_steps:
+        periods = SLOW_PERIODS_KEPT if self.config.fills_links else 1
+        are_few = register.steps <= periods * self.times.inner_steps
+        if self.is_slow and are_few:
             return 1.0
-        if register.offered_for != head.version:
+        if register.offered_for != head.version and not (are_few and self.config.divides_batch):
             return 0.0
         members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
         return self.config.keep_in_flight * scaling.keep_factor(members)
@@ -388,9 +397,8 @@ class QuorumState(CoreState):
         keys, ready = ready, self.believed(ready)
         if self._is_due_for_end(register, ready):
             return True
-        if self.plan and not (self.config.times.slack_steps or self.config.rolls_out):
-            paces = [(steps, step_s) for steps, _, step_s in self._learners(register, ready)]
-            return self.plan.is_due(register.index, register.version, paces)
+        if self.plan and not (self.config.keeps_appointments or self.config.rolls_out):
+            return self._is_due_by_plan(self.plan, register, ready)
         learners, times = self.learners(register, ready), self.config.times
         steps, p, version = [num for num, _ in learners], register.index, register.version
         if not schedule.is_due(times, p, version, steps, self.offset(register)):
@@ -399,6 +407,16 @@ class QuorumState(CoreState):
             return False
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
+
+    def _is_due_by_plan(
+        self, plan: adaptive.RoundPlan, register: QuorumRegister, ready: Heard
+    ) -> bool:
+        learners = self._learners(register, ready)
+        num_asking = sum(asks for _, asks, _ in learners)
+        is_put_off = num_asking > schedule.DEFERRING_SHARE * len(learners)
+        slack = plan.times.slack_steps if is_put_off else 0
+        paces = [(steps - slack, step_s) for steps, _, step_s in learners]
+        return plan.is_due(register.index, register.version, paces)
 
     def has_reached_end(self, register: QuorumRegister) -> bool:
         return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)

@@ -102,7 +102,7 @@ class QuorumStrategy(Strategy):
     def poll(self, beats: bool) -> None:
         if beats:
             self._beat()
-        elif self.state.config.autoscales and not self.state.plan:
+        elif self.state.config.fills_links and not self.state.plan:
             self.state.replan()
         self._answer_early()
         contributor.resume_for_last_step(self.state)
@@ -127,7 +127,7 @@ class QuorumStrategy(Strategy):
                 contributor.installed(state, event)
                 self._pace()  # the steps that were kept may reach the window
                 register = state.registers[event.fragment]
-                if state.config.autoscales and register.steps >= state.window(register).opens:
+                if state.config.fills_links and register.steps >= state.window(register).opens:
                     self.announce_due(register)
             case events.ContributionPrepared():
                 self._contribution_prepared(event)
@@ -256,7 +256,7 @@ class QuorumStrategy(Strategy):
         window bounds how long it waits."""
         state, round_id = self.state, message.round
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
-        if is_early and state.config.autoscales and state.ready:
+        if is_early and state.config.fills_links and state.ready:
             self._early[round_id.fragment] = sender, message
         elif report := contributor.round_opened(state, sender, message):
             state.send(sender, report)

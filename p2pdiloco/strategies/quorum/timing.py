@@ -89,7 +89,7 @@ class AdaptiveTiming(FixedTiming):
         node = self.node
         if not node.plan:
             return super().launch_spacing(num_owned)
-        is_full = node.config.autoscales and node.config.features.spaces_launches
+        is_full = node.config.fills_links and node.config.features.spaces_launches
         share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
             node.times, node.pace_s(), node.times.num_fragments, share

@@ -69,6 +69,38 @@ def test_a_restarted_member_and_a_late_one_follow_the_trend_to_the_bit(tmp_path:
     swarm.play(scenario)
 
 
+@pytest.mark.parametrize("sync", [{}, {"pacing": "calibrated", "slack_steps": 3}])
+def test_unequal_members_end_with_one_model_that_has_the_work_of_each(tmp_path: Path, sync) -> None:
+    swarm = swarm_of(tmp_path, sync, end=EndSpec(tokens=240 * TOKENS_PER_STEP))
+    steps_s = (0.5, 1.0, 2.0, 10.0)
+
+    async def scenario() -> None:
+        members = zip(members_of(swarm, 4), steps_s, strict=True)
+        swarm.start(*(replace(each, step_s=step_s) for each, step_s in members))
+        async with asyncio.timeout(120):
+            while not (swarm.shells and all(s.finished.is_set() for s in swarm.shells.values())):
+                await swarm.train(1)
+        ledgers = [shell.node.tokens for shell in swarm.shells.values()]
+        assert all(each.merged for each in ledgers)
+        assert sum(e.merged for e in ledgers) > 0.95 * sum(e.processed for e in ledgers)
+        assert len(set(map(swarm.digests, swarm.shells))) == 1
+        assert not any(map(swarm.named_by, swarm.shells))
+
+    swarm.play(scenario)
+
+
+def test_each_member_divides_the_batch_as_far_as_its_device_stays_busy(tmp_path: Path) -> None:
+    swarm = swarm_of(tmp_path)
+
+    async def scenario() -> list[int]:
+        members = zip(members_of(swarm, 3), (0.1, 0.25, 2.0), strict=True)
+        swarm.start(*(replace(each, step_s=0.5, overhead_s=s) for each, s in members))
+        await swarm.train(15)
+        return [shell.node.state.learner.steering.batch_factor for shell in swarm.shells.values()]
+
+    assert swarm.play(scenario) == [1, 2, 4]
+
+
 @pytest.mark.parametrize(("rules", "is_dense"), [("0.3", True), ("0.4", False)])
 def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(
     tmp_path: Path, rules: str, is_dense: bool

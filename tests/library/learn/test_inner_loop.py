@@ -71,6 +71,22 @@ def test_steps_learn_and_count(text: Text) -> None:
     assert (loop.num_steps, loop.cursor) == (30, 60)
 
 
+@pytest.mark.parametrize(("batch_size", "examples"), [(1, 1), (4, 1), (6, 3), (8, 2)])
+def test_a_divided_batch_is_whole_until_it_is_steered(text: Text, batch_size, examples) -> None:
+    loop = make_loop(text, InnerSpec(batch_size=batch_size, batch_divisor=4))
+    whole = loop.step()
+    loop.steer(1.0, 1)
+    assert (whole.tokens, whole.steps) == (batch_size * SEQUENCE, batch_size // examples)
+    assert loop.step().tokens == examples * SEQUENCE
+
+
+def test_the_overhead_is_that_of_the_quickest_pass_and_leaves_no_trace(text: Text) -> None:
+    timed, plain = (make_loop(text, InnerSpec(batch_divisor=4)) for _ in range(2))
+    assert timed.measure_overhead_s(iter([0, 9, 10, 12, 20, 23]).__next__) == 2
+    assert timed.step() == plain.step()
+    assert all(map(np.array_equal, read_all(timed), read_all(plain)))
+
+
 def test_two_loops_from_one_seed_are_bit_identical(text: Text) -> None:
     first, second = make_loop(text), make_loop(text)
     for _ in range(5):

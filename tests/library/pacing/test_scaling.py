@@ -124,3 +124,31 @@ def test_a_slow_merge_does_not_bring_payloads_that_would_slow_it_further() -> No
 
 def test_with_a_spreader_a_long_period_is_filled() -> None:
     assert adapter_plan([5] * 4, sync_s=30, spreads=True).density > 1 / 16
+
+
+def new_plan(mbit: float, slack_steps: int = 0, steps_s=(1.0,) * 4, **keys) -> RoundPlan:
+    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, rules="0.5", density=1 / 32)
+    scale, uplink = replace(CARD, has_spreader=False, own_step_s=1, **keys), mbit * MBIT
+    measured = Measurements(
+        steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=2.0, scale=scale
+    )
+    return plan_rounds(replace(LEAST, slack_steps=slack_steps), payloads, measured)
+
+
+@pytest.mark.parametrize("mbit", [0.2, 5, 100])
+def test_paced_runs_and_scripts_get_the_period_and_density_of_all_others(mbit: float) -> None:
+    plans = new_plan(mbit), new_plan(mbit, steers=False), new_plan(mbit, slack_steps=3)
+    assert len({(each.period_s, each.density) for each in plans}) == 1
+    assert plans[2].times.slack_steps == plans[2].times.inner_steps // 2
+
+
+def test_a_divided_batch_shortens_the_period_while_links_and_devices_allow() -> None:
+    slow, usual, fast = (new_plan(mbit, batch_steps=4).period_s for mbit in (1, 5, 100))
+    assert 24 == slow > usual > fast == 6
+    assert new_plan(100, batch_steps=4, pace_least_steps=4).period_s == 24
+
+
+def test_a_straggler_changes_neither_pace_nor_period() -> None:
+    speeds = (1.0, 2.0, 4.0, 4.0)
+    without, beside = (new_plan(20, steps_s=s, batch_steps=4) for s in (speeds, (*speeds, 20.0)))
+    assert (without.pace_s, without.period_s) == (beside.pace_s, beside.period_s)

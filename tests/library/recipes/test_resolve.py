@@ -57,8 +57,8 @@ FORCED = {
     "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
     "outer.momentum": {"outer.trend_decay"},
-    "inner.autoscale": {"outer.trend_decay"},
-    "sync.adaptive": {"outer.trend_decay"},
+    "inner.autoscale": {"outer.trend_decay", "inner.batch_divisor"},
+    "sync.adaptive": {"outer.trend_decay", "inner.batch_divisor"},
     "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
     "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
     "sync.num_fragments": {"sync.inner_steps"},
@@ -86,7 +86,7 @@ def other_values(key: str, value: object) -> list[Any]:
         case bool():
             return [not value]
         case int():
-            return [value + 1, value - 1, 8 * value]
+            return [value + 1, value - 1, 2 * value, 8 * value]
         case float():
             return [value / 2 or 0.5]
     return list(OTHER_VALUES.get(key, ()))
@@ -115,6 +115,14 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
     of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
+
+
+@pytest.mark.parametrize("kind", ["text", "full", "lora", "vit", "script"])
+def test_pacing_changes_no_other_setting(kind: str) -> None:
+    paced = KINDS[kind] | KINDS["paced"]
+    assert resolved(paced) == resolved(KINDS[kind]) | KINDS["paced"]
+    assert with_defaults(draft(paced)).autoscales == (kind != "script")
+    assert not with_defaults(draft(paced, "0.4")).autoscales
 
 
 def test_the_outer_rate_leaves_the_algorithm_alone() -> None:

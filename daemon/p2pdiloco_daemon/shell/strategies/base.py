@@ -51,7 +51,7 @@ class StrategyHandlers(ABC):
         post = self._shell.post
         match event:
             case learners.Ready():
-                post(events.LearnerStarted())
+                post(events.LearnerStarted(event.overhead_s))
             case learners.StepsDone():
                 step_s = event.step_s / event.steps
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
