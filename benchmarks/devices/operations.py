@@ -95,7 +95,7 @@ def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> d
     loop = InnerLoop(model, task.batches("node"), spec.inner, fragments, DEVICE, fit=fit)
     loop.step()  # makes the optimizer's state
     assert loop._packs  # probes the model, once in a learner's life
-    loop.steer(1.0, batch_factor)
+    loop.steer(1.0, batch_factor * spec.inner.batch_steps)
     batch_size = batch_factor * spec.inner.batch_size
     num_steps = -(-EXAMPLES_MIN // batch_size)
     with ledger.recording() as events:

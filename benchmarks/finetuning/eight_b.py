@@ -149,7 +149,7 @@ def learn(first_peer: Path, arm: str) -> dict[str, Any]:
             watcher.join()
         load_bytes, LEDGER.peak_bytes = LEDGER.peak_bytes, 0
         tokens = [trainer.step().tokens]  # makes the moments
-        trainer.steer(1.0, batch_factor=2)  # the second pass finds the gradients of the first
+        trainer.steer(1.0, 2 * inner.batch_steps)  # the second pass finds the first's gradients
         tokens.append(trainer.step().tokens)
     assert trainer.fit == fit and all(tokens) and libraries
     return {

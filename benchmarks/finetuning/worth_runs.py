@@ -65,7 +65,7 @@ class Job:
         set_weights(model := task.model(), spec, genesis_anchors(directory, spec))
         trainer = task.trainer(model, MEMBERS[0], "cpu", FIT)
         for step in range(steps):
-            trainer.steer(decay_at(step, steps), 1)
+            trainer.steer(decay_at(step, steps), spec.inner.batch_steps)
             trainer.step()
         inner = {"rate": spec.inner.learning_rate, "beta1": spec.inner.betas[0]}
         return spec, {"loss": _loss(task, model), "time_in_steps": steps, **inner}
@@ -81,10 +81,11 @@ class Job:
         )
         nodes.network.payload_scale = scale = payload_scale(spec)
         uplink, anchors = CELL.uplink_mbit_s, list[Vector]()
+        step_s = STEP_S / spec.inner.batch_steps
 
         async def scenario() -> dict[str, Any]:
             nodes.start(
-                *(Member(n, each, STEP_S, uplink_mbit_s=uplink) for n, each in trainers.items()),
+                *(Member(n, each, step_s, uplink_mbit_s=uplink) for n, each in trainers.items()),
                 Member(FIRST_PEER, None, uplink_mbit_s=uplink),
             )
             facts = await until_the_end(nodes, MEMBERS[0], self.workload.steps * STEP_S)

@@ -150,7 +150,7 @@ class AmendLearner:
 @dataclass(frozen=True, slots=True)
 class SteerLearner:
     """From the next step on, multiply the learning rates and the batch of the spec by these. A step
-    of `batch_factor` batches counts as that many steps."""
+    of `batch_factor` times a step's examples counts as that many steps."""
 
     rate_factor: float = 1.0
     batch_factor: int = 1
