@@ -32,17 +32,20 @@ class LibraryError(P2PDilocoError):
     """A library that p2pdiloco requires is missing, damaged, or does not fit the others."""
 
 
-def import_failure(error: BaseException) -> LibraryError | None:
+def import_failure(error: BaseException, *effects: BaseException) -> LibraryError | None:
     """Returns the failed import that has caused `error`, if one has."""
+    if any(error is each for each in effects):  # it was raised from its own group
+        return None
     if isinstance(error, LibraryError):
         return error
     if isinstance(error, BaseExceptionGroup):
-        return next(filter(None, map(import_failure, error.exceptions)), None)
+        failures = (import_failure(each, error, *effects) for each in error.exceptions)
+        return next(filter(None, failures), None)
     packages = _being_imported(error) if isinstance(error, Exception) else []
     if packages and not _is_required(packages[0]):  # an extra, or the user's own code
         return None
     cause = error.__context__ if isinstance(error, SystemExit) else error.__cause__
-    if cause and (failure := import_failure(cause)):
+    if cause and (failure := import_failure(cause, error, *effects)):
         return failure
     if not packages or not isinstance(error, Exception):
         return None
