@@ -161,6 +161,7 @@ class Observer:
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
             "the end": self._tell_of_end(),
+            "missing members": self._tell_of_wait(),
         }
         if self._peer.options.supervisor_fd is None:
             background["progress"] = show_progress(self._peer.status.build, lambda: self.own_loss)
@@ -206,6 +207,14 @@ class Observer:
             if (tokens := node.strategy.tokens_merged) != written:
                 disk.save("curves", self._curves.add, tokens, scalars_of(node.state))
                 written = tokens
+
+    async def _tell_of_wait(self) -> None:
+        """Says for whom the end waits. The first peer logs no notes, and a live line is cut."""
+        ending, told = self.shell.node.ending, ""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            if ending.awaited and ending.explanation != told:
+                logger.warning("%s", told := ending.explanation)
 
     async def _tell_of_end(self) -> None:
         """Prints the result once the final model is scored, and again if the end has moved."""
