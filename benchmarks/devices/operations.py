@@ -75,10 +75,8 @@ def batch_factors(spec: RunSpec, data: DataFacts) -> dict[str, int]:
         f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * steps_per_epoch * step_s / MEMBERS,
         "an hour": 3600.0,
     }
-    return {
-        name: merge_costs(spec, step_s, run_s, [UPLINK_MBIT])[0].batch_factor
-        for name, run_s in runs_s.items()
-    }
+    costs = {name: merge_costs(spec, step_s, s, [UPLINK_MBIT])[0] for name, s in runs_s.items()}
+    return {name: max(1, c.batch_factor // spec.inner.batch_steps) for name, c in costs.items()}
 
 
 def narrow_model(dtype: torch.dtype) -> PreTrainedModel:
