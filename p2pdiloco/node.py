@@ -9,6 +9,7 @@ the run's strategy. Nothing here waits: every wait is a deadline or an event sti
 import random
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from p2pdiloco.errors import PeerError
@@ -152,8 +153,13 @@ class Node:
     def tokens(self) -> Totals:
         """The ledger's totals. Once the run is finished, unmerged tokens count as lost."""
         state = self.state
-        closed = [r.index for r in state.registers if r.installed == r.version]
-        return state.ledger.totals(closed if self.ending.is_finished else ())
+        if not self.ending.is_finished:
+            return state.ledger.totals()
+        totals = state.ledger.totals([r.index for r in state.registers if r.installed == r.version])
+        unreceived = sum(learner.tokens_unreceived(state, r) for r in state.registers)
+        return replace(
+            totals, merged=totals.merged + unreceived, pending=totals.pending - unreceived
+        )
 
     @property
     def is_settled(self) -> bool:

@@ -84,6 +84,14 @@ def mark_stopped(node: CoreState, reason: str) -> None:
     node.note(f"the learner stopped: {reason}")
 
 
+def tokens_unreceived(node: CoreState, register: FragmentProgress) -> int:
+    """Returns the pending tokens in a merge that the learner, in a long step, has not received."""
+    chain, installed = register.chain, register.installed
+    record = chain.record(installed + 1) if chain and installed is not None else None
+    merged = record.counted_tokens_of(node.me) if record else 0
+    return min(merged, node.ledger.pending[register.index])
+
+
 def lose_pending(node: CoreState, fragment: int, installed: int | None, reason: str) -> None:
     """Counts the tokens that were trained on version `installed` as lost."""
     if installed is not None:

@@ -6,7 +6,7 @@ show that they are caught.
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 from p2pdiloco.node import Node
@@ -196,7 +196,7 @@ class Checkers:
     def finished(self, machine: Machine) -> None:
         """Checks that a finished member has counted as merged what its lineage says."""
         assert machine.node
-        sight = sight_of(machine, self.world.now)
+        sight = replace(sight_of(machine, self.world.now), tokens=machine.node.tokens)
         self.hold(machine.name, promises.ledger_adds_up(sight))
         if machine.disk.fallback:
             raise self.broken(
