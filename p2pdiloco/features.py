@@ -47,6 +47,8 @@ class Features:
     ends_sparse: bool
     """Where the rates have decayed, only the shortest runs end with a dense merge."""
 
+    vouches_for_siblings: bool
+    """A lone merge may show the witnesses of another merge of the same parent."""
     speeds_may_rise: bool
     """The bound on lone work rises after ten minutes, and the owner's node has none."""
     always_fills_links: bool
@@ -74,6 +76,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         tree_broadcast=plans_rounds and since("0.4"),
         spaces_launches=plans_rounds and since("0.4"),
         ends_sparse=plans_rounds and since("0.4"),
+        vouches_for_siblings=protocol >= 9,
         speeds_may_rise=protocol >= 9,
         always_fills_links=plans_rounds and since("0.5"),
     )

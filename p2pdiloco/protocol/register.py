@@ -120,6 +120,8 @@ class FragmentProgress(Generic[RoundT]):
     """The version and opening of the last round that we were invited to."""
     invited_at: float = 0.0
     revert: Revert | None = None
+    successor: Record | None = None
+    """The witnessed merge that was last seen to follow our head."""
     first_try: tuple[int, float] = (-1, 0.0)
     """The version on which we last wanted a round with a second member, and since when."""
 

@@ -95,9 +95,19 @@ def credentials_to_show(
     return tuple(dict.fromkeys([own, *witnesses]))
 
 
-def check_successor(parent: Record | None, record: Record) -> None:
+def is_of_sibling(voucher: Voucher | None, record: Record) -> bool:
+    """Whether the voucher is of a merge with the same parent. Witnesses sign only the parent, so it
+    proves as much of this record. Without it, a merge that its synchronizer could not serve before
+    it fell asleep would outweigh all that the other member then trains alone."""
+    subject = voucher and voucher.subject._replace(synchronizer=record.synchronizer)
+    return not record.witnesses and subject == record.subject
+
+
+def check_successor(parent: Record | None, record: Record, allows_sibling: bool = False) -> None:
     """Raises PeerError unless the record's weight follows from its parent."""
     voucher = None if record.witnesses else voucher_after(parent, record.epoch)
+    if allows_sibling and is_of_sibling(record.voucher, record):
+        voucher = record.voucher
     if (record.tokens_attested, record.voucher) != (
         tokens_attested_after(parent, record.epoch),
         voucher,

@@ -37,7 +37,7 @@ Schedule = Iterator[tuple[float, faults.Fault]]
 def run_night_trial(seed: int, trace: Trace | None = None) -> World:
     """Runs a trial and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
-    steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choice((2, 2, 2, 3, 3, 4)))]
+    steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choices((2, 3, 4), (6, 3, 1))[0])]
     steps_s[rng.randrange(len(steps_s))] *= rng.choice((1, 1, 1 / 4, 20, 40))
     world = new_night(seed, steps_s, run_s := rng.uniform(*RUN_S), trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} night"

@@ -147,6 +147,9 @@ class InviteTrust(RobustTrust):
             tokens_attested=witnesses.tokens_attested_after(chain.head, node.epoch),
             made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
         )
+        missed = witnesses.voucher_after(node.registers[record.fragment].successor, node.epoch)
+        if self.config.features.vouches_for_siblings and witnesses.is_of_sibling(missed, record):
+            return replace(record, voucher=missed)
         voucher = None if record.witnesses else witnesses.voucher_after(chain.head, node.epoch)
         return replace(record, voucher=voucher)
 
@@ -171,7 +174,7 @@ class InviteTrust(RobustTrust):
 
     def check_successor(self, parent: Record | None, record: Record) -> None:
         super().check_successor(parent, record)
-        witnesses.check_successor(parent, record)
+        witnesses.check_successor(parent, record, self.config.features.vouches_for_siblings)
 
 
 def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:

@@ -31,6 +31,14 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
         if parent or record.version == 1:
             node.trust.check_successor(parent, record)
         before = record
+    if chain and new and new[0].parent == chain.digest:
+        _remember_successor(node, new)
+
+
+def _remember_successor(node: QuorumState, new: Sequence[Record]) -> None:
+    """Keeps the next merge in case it cannot be fetched, if its own witnesses were verified."""
+    if new[0].witnesses and not any(record.witnesses for record in new[1:]):
+        node.registers[new[0].fragment].successor = new[0]
 
 
 def _check_each(auditor: Auditor, records: Sequence[Record]) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from seeds import seeds
 
-from p2pdiloco.simulation.faults import Crash, Hang
+from p2pdiloco.simulation.faults import Crash, Hang, Sleep
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, run_night_trial
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
@@ -106,6 +106,20 @@ def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bo
     friend.learner.step_s /= 4
     trains_the_run(world, within_s=200)
     assert not any(record.discounted for record in world.records.values())
+
+
+@pytest.mark.parametrize("wakes_after_s", [60.0, 200.0])
+def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(wakes_after_s) -> None:
+    world, own, friend = evening(run_s=80.0)
+    while not any(register.pursuit for register in friend.node.state.registers):
+        world.run(world.now + 0.001)
+    host = own.name, GENESIS_DONOR
+    world.run(inflict(world, [(world.now, Sleep(name, wakes_after_s)) for name in host]) - 5)
+    lone = {state.digest for state in friend.replica}
+    end_night(world, world.now + 200)
+    heads = [world.records[head.digest] for head in world.node(GENESIS_DONOR).state.heads]
+    assert world.checkers.forks
+    assert lone <= {r.state_digest for head in heads for r in world.checkers.chain_of(head)}
 
 
 def test_the_owners_lone_work_allows_no_false_speed_after_it() -> None:
