@@ -136,9 +136,15 @@ def _watch(world: World) -> None:
 
 
 def _serve(world: World) -> None:
+    """Restarts members as the daemon does: to serve the final model, and to train if it goes on."""
     world.at(world.now + WATCH_S, partial(_serve, world))
     for machine in world.machines.values():
-        if not (machine.node or machine.is_owners or machine.only_serves):
+        if machine.only_serves and machine.answers and not world.node(machine.name).state.is_ending:
+            world.leave(machine)
+            machine.only_serves = False
+            del world.final_models[machine.name]
+            world.start(machine)
+        elif not (machine.node or machine.is_owners or machine.only_serves):
             model = world.final_models.get(machine.name)
             if model and model != world.machines[GENESIS_DONOR].replica:
                 machine.only_serves = True

@@ -13,6 +13,9 @@ from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.trust import is_lone
 
+SHARE_AT_RISK = 1 / 20
+"""The learner goes on beside an offered contribution for at most this share of the run. If that
+round fails, the next has more tokens than it can count."""
 EXPLANATION = (
     "pausing at times until a second member is here, because this machine has become much faster "
     "than the others have seen it"
@@ -61,7 +64,8 @@ def _room(node: QuorumState, register: QuorumRegister) -> float:
     share = max(1 / len(parts), head.counted_tokens_of(node.me) / head.tokens) if head else 1.0
     steps = share * steps_limit(head, parts, config, False)
     most = min(steps, member_steps_limit(parts, config, False)) * config.step_tokens_max
-    offered = min(most, register.offer.tokens) if register.offer else 0
+    at_risk = min(most, SHARE_AT_RISK * (node.end_tokens or 0))
+    offered = min(at_risk, register.offer.tokens) if register.offer else 0
     return most + offered - node.ledger.pending[register.index]
 
 

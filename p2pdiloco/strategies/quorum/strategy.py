@@ -90,6 +90,7 @@ class QuorumStrategy(Strategy):
     def before_event(self) -> None:
         self._beats = self.heartbeats.is_due
         self._renewed = self.state.renew(self._beats)
+        self.synchronizer.notice_sleep()
 
     def after_event(self, event: events.Event) -> None:
         self.fetcher.owner_rollback.follow()

@@ -42,6 +42,8 @@ learner declines, would repeat as fast as messages travel."""
 LATE_S = 3.0
 """If a fragment has been due for this long and no round has reached us, members probably disagree
 about the attempt, and we adopt the highest that any has seen."""
+SLEPT_HEARTBEATS = 20
+"""A node that has had no event for so many heartbeats has been asleep."""
 
 
 class Synchronizer:
@@ -54,6 +56,7 @@ class Synchronizer:
         self.owned: list[QuorumRegister] = []
         """Fragments whose next version is ours to make; see `update_owned`."""
         self.explanation = "not the synchronizer"
+        self._awake_at_s = node.now
 
     # ---------------------------------------------------------------- when to open
 
@@ -420,6 +423,15 @@ class Synchronizer:
         if round_.upstream:
             contributor.decline(self.node, round_.upstream, round_.id, reason)
         self.give_up(register, reason)
+
+    def notice_sleep(self) -> None:
+        """Gives up the rounds from before a sleep. Their merges would be witnessed, and outweigh
+        all that another member has trained alone since."""
+        node, before_s = self.node, self._awake_at_s
+        self._awake_at_s = node.now + node.clock_offset_s
+        has_slept = self._awake_at_s - before_s > SLEPT_HEARTBEATS * node.membership.heartbeat_s
+        for register in node.registers if has_slept and node.config.by_invite else ():
+            self.give_up(register, "this node has been asleep")
 
     def give_up(self, register: QuorumRegister, reason: str) -> None:
         round_ = register.round

@@ -108,17 +108,24 @@ def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bo
     assert not any(record.discounted for record in world.records.values())
 
 
-@pytest.mark.parametrize("wakes_after_s", [60.0, 200.0])
-def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(wakes_after_s) -> None:
+@pytest.mark.parametrize("wakes_after_s", [60.0, pytest.param(200.0, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(
+    is_committed: bool, wakes_after_s: float
+) -> None:
+    def is_under_way() -> bool:
+        if is_committed:
+            return any(register.pursuit for register in friend.node.state.registers)
+        return any(r.round and len(r.round.pulled) == 2 for r in own.node.state.registers)
+
     world, own, friend = evening(run_s=80.0)
-    while not any(register.pursuit for register in friend.node.state.registers):
+    while not is_under_way():
         world.run(world.now + 0.001)
     host = own.name, GENESIS_DONOR
     world.run(inflict(world, [(world.now, Sleep(name, wakes_after_s)) for name in host]) - 5)
     lone = {state.digest for state in friend.replica}
     end_night(world, world.now + 200)
     heads = [world.records[head.digest] for head in world.node(GENESIS_DONOR).state.heads]
-    assert world.checkers.forks
     assert lone <= {r.state_digest for head in heads for r in world.checkers.chain_of(head)}
 
 
