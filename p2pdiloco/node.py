@@ -9,7 +9,6 @@ the run's strategy. Nothing here waits: every wait is a deadline or an event sti
 import random
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from p2pdiloco.errors import PeerError
@@ -153,13 +152,7 @@ class Node:
     def tokens(self) -> Totals:
         """The ledger's totals. Once the run is finished, unmerged tokens count as lost."""
         state = self.state
-        if not self.ending.is_finished:
-            return state.ledger.totals()
-        totals = state.ledger.totals([r.index for r in state.registers if r.installed == r.version])
-        unreceived = sum(learner.tokens_unreceived(state, r) for r in state.registers)
-        return replace(
-            totals, merged=totals.merged + unreceived, pending=totals.pending - unreceived
-        )
+        return learner.final_totals(state) if self.ending.is_finished else state.ledger.totals()
 
     @property
     def is_settled(self) -> bool:

@@ -1,9 +1,11 @@
 """Tracks the learner's versions and training, under any strategy."""
 
+from copy import deepcopy
 from math import isfinite
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner, SteerLearner
+from p2pdiloco.protocol.ledger import AFTER_END, Totals
 from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
@@ -84,12 +86,19 @@ def mark_stopped(node: CoreState, reason: str) -> None:
     node.note(f"the learner stopped: {reason}")
 
 
-def tokens_unreceived(node: CoreState, register: FragmentProgress) -> int:
-    """Returns the pending tokens in a merge that the learner, in a long step, has not received."""
-    chain, installed = register.chain, register.installed
-    record = chain.record(installed + 1) if chain and installed is not None else None
-    merged = record.counted_tokens_of(node.me) if record else 0
-    return min(merged, node.ledger.pending[register.index])
+def final_totals(node: CoreState) -> Totals:
+    """Returns the ledger of a finished run, with the merges that a learner in a long step has yet
+    to receive. They are booked in a copy, since an amendment may take the run up again."""
+    ledger = node.ledger
+    for register in node.registers:
+        chain, installed = register.chain, register.installed
+        record = chain.record(installed + 1) if chain and installed is not None else None
+        if record and not node.config.gossip and (merged := record.counted_tokens_of(node.me)):
+            ledger = deepcopy(ledger) if ledger is node.ledger else ledger
+            at = register.index, record.version
+            ledger.settle(*at, merged=0, offered=0, kind="lost", reason=AFTER_END)
+            ledger.revise(*at, merged)
+    return ledger.totals([r.index for r in node.registers if r.installed == r.version])
 
 
 def lose_pending(node: CoreState, fragment: int, installed: int | None, reason: str) -> None:

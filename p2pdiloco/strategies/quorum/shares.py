@@ -22,6 +22,9 @@ def share_left(node: QuorumState, tokens: float) -> float:
     if not part:
         is_late = records or any(register.newest_seen > 0 for register in node.registers)
         part, most = 1 / node.num_learners, tokens * (NEWCOMERS_SHARE if is_late else 1.0)
+        others = [h for _, h in node.membership.ready(node.now) if h.step_s]
+        if is_late and others and all(heartbeat.is_resting for heartbeat in others):
+            most = 1.0  # they have trained all that is left, and one step makes it a witness
     shares = (
         part * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
         for r in node.registers

@@ -95,8 +95,8 @@ class Speeds:
 
     def began_s(self, node: CoreState, first: Record, maker: str) -> float:
         """Returns the earliest time of the lone work that begins with `first`. If its maker has led
-        every merge of that fragment, the others tell the time and the speeds."""
-        if (first.fragment, maker) in self.made_at_s:
+        nearly all merges of that fragment, the others tell the time and the speeds."""
+        if (first.fragment, maker) in self.made_at_s and self.tokens_per_s:
             return self.made_at_s[first.fragment, maker]
         for register in node.registers:
             records = register.chain.records if register.chain else []
@@ -106,7 +106,8 @@ class Speeds:
             elif register.index != first.fragment:
                 self.observe(node, records[: last + 1], records, maker)
         times_s = (at for (_, invite), at in self.made_at_s.items() if invite == maker)
-        return min(times_s, default=first.made_at_ms / 1000)
+        earliest_s = min(times_s, default=first.made_at_ms / 1000)
+        return self.made_at_s.get((first.fragment, maker), earliest_s)
 
     def validation_error(
         self,
@@ -143,7 +144,10 @@ class Speeds:
         if not (head := chain.head):
             return None
         began_s = self.began_s(node, records[first] if records[first:] else head, own)
-        if not (base := self._base_of(head, own)):
+        base = self._base_of(head, own)
+        if not all(each.tokens_witnessed for each in node.heads):
+            base = self.bases.get(head.fragment)  # another may have led a first merge unheard
+        if not base:
             return None
         most = self._most(node, base, [own], max(0.0, node.now + node.clock_offset_s - began_s))
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))

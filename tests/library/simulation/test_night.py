@@ -14,6 +14,7 @@ from p2pdiloco.simulation.takeover import ATTACKS, Forger
 from p2pdiloco.simulation.world import World
 
 EXHAUSTIVE = pytest.mark.exhaustive
+ONCE_BROKEN = (80009, 80024, 80033, 80046, 80235, 80450, 80456, 80470)
 
 
 def evening(
@@ -39,7 +40,7 @@ def trains_the_run(world: World, within_s: float) -> None:
     assert 1 <= trained / world.swarm.end_tokens <= OVERSHOOT_MAX
 
 
-@pytest.mark.parametrize("seed", seeds(60, quick=4))
+@pytest.mark.parametrize("seed", [*ONCE_BROKEN, *seeds(60, quick=1)])
 def test_a_night_of_drawn_faults_keeps_the_promises(seed: int) -> None:
     run_night_trial(seed)
 
