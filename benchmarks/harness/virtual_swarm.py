@@ -263,7 +263,9 @@ class VirtualSwarm:
         orders, is_observer = self.order_log(), member.trainer is None
         invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
         run_id, peer = self._signed.run_id, identity.peer_id
-        grant = make_grant(self.owner, run_id, invite.public_key, NEVER)
+        grant = make_grant(
+            self.owner, run_id, invite.public_key, NEVER if is_observer else NEVER - 1
+        )
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
         node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
