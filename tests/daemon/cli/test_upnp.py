@@ -68,7 +68,7 @@ def test_it_stays_off_until_that_is_taken_back(command: str, started: list[list[
 def of_node(*words: str) -> list[str]:
     arguments = join.own_parser().parse_args([*words, "--device=cpu"])
     node: Any = SimpleNamespace(identity_path=Path("key"), bootstraps=(), listen_port=lambda _: 1)
-    options = _host_options(node_process._options(arguments, None), node, None, Traffic())
+    options = _host_options(node_process._options(arguments, None, ["cpu"]), node, None, Traffic())
     return p2pd_arguments(options, listen_address(*options.listen), "control")
 
 
