@@ -131,14 +131,15 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
 
 
 def _idle_warning(draft: RunSpec) -> str | None:
-    """Names a key that would do nothing but shut out older nodes."""
-    is_set = {
-        "outer.trend_decay": draft.outer.trend_decay > 0,
-        "inner.batch_divisor": draft.inner.batch_divisor > 1 and not draft.sync.gossips,
+    """Names a key that would miss its purpose, and shut out older nodes."""
+    divides = draft.inner.batch_divisor > 1 and not draft.sync.gossips
+    applies = {
+        "outer.trend_decay has no effect": draft.outer.trend_decay > 0,
+        "inner.batch_divisor shortens the period, and not the batch,": divides,
     }
-    for key in filter(is_set.get, is_set):
+    for effect in filter(applies.get, applies):
         if not with_defaults(draft).autoscales:
-            return f"{key} has no effect in a run that does not scale its settings; remove it"
+            return f"{effect} in a run that does not scale its settings; remove it"
     if draft.sync.rules != SyncSpec().rules and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None

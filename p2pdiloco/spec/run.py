@@ -122,6 +122,8 @@ class RunSpec(Section):
             )
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
+        if self.inner.batch_divisor > 1 and (self.rl or self.model.module):
+            raise ValueError("inner.batch_divisor is not for rl or scripts; remove the key")
         return self
 
     @model_validator(mode="after")

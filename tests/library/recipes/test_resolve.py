@@ -114,6 +114,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
     tunable = {key for key in before if key.startswith(("inner.", "outer.", "sync."))}
     of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
+    tunable -= {"inner.batch_divisor"} if kind.startswith(("rl", "script")) else set()
     assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
 
 
@@ -123,6 +124,12 @@ def test_pacing_changes_no_other_setting(kind: str) -> None:
     assert resolved(paced) == resolved(KINDS[kind]) | KINDS["paced"]
     assert with_defaults(draft(paced)).autoscales == (kind != "script")
     assert not with_defaults(draft(paced, "0.4")).autoscales
+
+
+@pytest.mark.parametrize("kind", ["rl", "script", "script gossip"])
+def test_a_batch_that_is_not_ours_cannot_be_divided(kind: str) -> None:
+    with pytest.raises(UserError, match="batch_divisor is not for rl or scripts"):
+        draft(KINDS[kind] | {"inner.batch_divisor": 4})
 
 
 def test_the_outer_rate_leaves_the_algorithm_alone() -> None:
