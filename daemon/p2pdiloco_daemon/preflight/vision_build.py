@@ -98,6 +98,11 @@ def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:
             f"inner.batch_size is 1, and the batch normalization of this {model_type} model needs "
             "several images; set it to 16 or more"
         )
+    if draft.inner.step_examples < 2:
+        raise UserError(
+            "inner.batch_divisor leaves one image per step, and the batch normalization of this "
+            f"{model_type} model needs several; lower it"
+        )
 
 
 def _write_images(
