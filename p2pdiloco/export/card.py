@@ -122,7 +122,8 @@ def _settings(spec: RunSpec) -> Iterator[str]:
         shown["outer"] = ("learning_rate", "trend_decay")
     if not spec.model.module:
         rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
-        inner = ("optimizer", *rate, "learning_rate", "schedule", "batch_size", "autoscale")
+        batch = ("batch_size", "batch_divisor") if spec.inner.batch_steps > 1 else ("batch_size",)
+        inner = ("optimizer", *rate, "learning_rate", "schedule", *batch, "autoscale")
         shown = {"inner": inner, **shown}
         if spec.traits.has_sequences:
             shown = {"data": ("sequence_length",), **shown}

@@ -32,7 +32,7 @@ class InnerSpec(Section):
     decay_steps: int = Field(default=4000, ge=1)
     """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
-    """Sequences, conversations or images per step and node, in as many micro-batches as needed."""
+    """Sequences, conversations or images per update and node, in micro-batches as needed."""
     batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)
     """With autoscale: a member may divide batch_size by up to this, as far as its device stays busy
     and the examples divide evenly. Steps then count the smallest of these batches."""
