@@ -162,7 +162,8 @@ def test_a_node_that_takes_the_cpu_beside_a_gpu_says_why(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def for_the_page(*flags: str) -> tuple[str, ...]:
-        return node_process._options(build_parser().parse_args(["join", *flags]), None).idle_gpus
+        arguments = build_parser().parse_args(["join", *flags])
+        return node_process._options(arguments, None, node_process._devices(arguments)).idle_gpus
 
     for name in ("cuda", "hip", "xpu"):
         monkeypatch.setattr(torch.version, name, built_for.get(name), raising=False)
