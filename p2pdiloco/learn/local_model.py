@@ -171,7 +171,8 @@ def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float
     warmup = min(1.0, (step / batch_factor + 1) / spec.warmup_steps) if spec.warmup_steps else 1.0
     if spec.schedule != "cosine":
         return spec.learning_rate * warmup
-    progress = (step - spec.warmup_steps) / (spec.decay_steps - spec.warmup_steps)
+    batches = step / spec.batch_steps
+    progress = (batches - spec.warmup_steps) / (spec.decay_steps - spec.warmup_steps)
     cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, max(0.0, progress))))
     return spec.learning_rate * warmup * (COSINE_FLOOR + (1 - COSINE_FLOOR) * cosine)
 

@@ -30,7 +30,7 @@ class InnerSpec(Section):
     """The schedule after the warm-up. `linear` falls to zero at the run's end, also an amended one,
     and is constant in a run without an end."""
     decay_steps: int = Field(default=4000, ge=1)
-    """Steps after which `cosine` has come down to a tenth of the learning rate, and stays."""
+    """Whole batches after which `cosine` has come down to a tenth of the rate, and stays."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per update and node, in micro-batches as needed."""
     batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)

@@ -80,6 +80,11 @@ def test_a_divided_batch_is_whole_until_it_is_steered(text: Text, batch_size, ex
     assert loop.step().tokens == examples * SEQUENCE
 
 
+def test_cosine_decays_over_the_same_examples_with_a_divided_batch() -> None:
+    whole, divided = (InnerSpec(schedule="cosine", batch_divisor=each) for each in (1, 4))
+    assert learning_rate_at(whole, 2000) == learning_rate_at(divided, 8000)
+
+
 def test_the_overhead_is_that_of_the_quickest_pass_and_leaves_no_trace(text: Text) -> None:
     timed, plain = (make_loop(text, InnerSpec(batch_divisor=4)) for _ in range(2))
     assert timed.measure_overhead_s(iter([0, 9, 10, 12, 20, 23]).__next__) == 2
