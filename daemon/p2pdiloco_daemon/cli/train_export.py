@@ -20,6 +20,8 @@ from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
+from p2pdiloco_daemon.system.waiting import first_of
 
 
 class _Note(BaseModel, frozen=True):
@@ -62,7 +64,7 @@ class FinalExport:
             words = ["--no-evaluate", *words]
         with queuing_children():
             code = await _call(cli_command("export", *words)) if words else 0
-        if code and await asyncio.to_thread(Path(words[-1], "README.md").exists):
+        if code and await asyncio.to_thread(_is_written, words[-1]):
             code = 0  # it has failed while it scored the model, after it had written all
         self.exit_code = 1 if code else 0
         failed = "the model is not exported, but kept; type the same command again to try anew"
@@ -116,13 +118,27 @@ class FinalExport:
 
 
 async def _call(command: list[str]) -> int:
+    """Runs `export`, whose last word is its directory."""
     child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
     try:
-        return await child.wait()
+        await first_of(child.wait(), _until_score_hangs(child.pid, command[-1]))
     finally:
         if child.returncode is None:
             child.kill()  # the next export removes what it leaves
             await child.wait()
+    return await child.wait()
+
+
+async def _until_score_hangs(pid: int, directory: str) -> None:
+    """An export that finds no stored score computes one after it has written the model."""
+    while not await asyncio.to_thread(_is_written, directory):  # noqa: ASYNC110 (another process)
+        await asyncio.sleep(POLL_S)
+    await Watchdog().until_hung(pid)
+    print(f"the model is in {directory}; its card has no score, since that took too long")
+
+
+def _is_written(directory: str) -> bool:
+    return Path(directory, "README.md").exists()
 
 
 def _is_free(directory: Path) -> bool:

@@ -107,7 +107,8 @@ async def _order_at_enter(
     loop, entered = asyncio.get_running_loop(), asyncio.Event()
     if not _clear_input():
         return
-    options.say(f"press Enter to {order.kind} without those who are missing")
+    caveat = "; the run cannot be extended then" if isinstance(order, Finish) else ""
+    options.say(f"press Enter to {order.kind} without those who are missing{caveat}")
     loop.add_reader(_STDIN, entered.set)
     try:
         await first_of(entered.wait(), _until(lambda: not waits()))
