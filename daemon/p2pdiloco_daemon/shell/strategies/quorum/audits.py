@@ -81,8 +81,10 @@ class Audits:
                 for _ in range(FETCHES_MAX):
                     group.create_task(work(), name="inputs of an audit")
         except* Expected as errors:
-            raise errors.exceptions[0] from None
-        return found
+            failure = errors.exceptions[0]
+        else:
+            return found
+        raise failure  # within `except*`, Python 3.11.2 would wrap it in a group again
 
     async def _get(
         self, record: Record, wanted: _Wanted, donors: Sequence[PeerId], slots: asyncio.Semaphore
