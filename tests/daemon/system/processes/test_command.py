@@ -21,7 +21,7 @@ def say(when):
 
 configure_logging()
 say("before")
-import hivemind
+import p2pdiloco_bootstrap, hivemind
 say("after")
 """
 
