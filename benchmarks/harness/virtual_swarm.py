@@ -32,6 +32,7 @@ from p2pdiloco.protocol.credentials import NEVER, Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.simulation.world import EPOCH_S
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
@@ -142,6 +143,7 @@ async def virtual_node(
     me = node.state.me
     async with asyncio.TaskGroup() as tasks:
         shell = NodeShell(node, storage, VirtualExchange(me, network), tasks, handlers)
+        shell.wall_clock = lambda: EPOCH_S + asyncio.get_running_loop().time()
         network.contents[me] = NodeContent(b"", node, storage)
         network.inboxes[me] = shell.take_message
         if shell.strategy.served:

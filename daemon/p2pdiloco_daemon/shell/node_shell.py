@@ -67,6 +67,7 @@ class NodeShell:
         """Returns the checked credential of a peer that was admitted."""
         self.held_out_loss: HeldOutLoss = self._score_in_learner
         """A node without a learner replaces it."""
+        self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""
         self.storage = storage
@@ -106,7 +107,7 @@ class NodeShell:
 
     def _read_clock(self, now: float) -> None:
         """Reports a jump of the wall clock to the core. The monotonic one stops during sleep."""
-        state, unix_s = self.node.state, time.time()
+        state, unix_s = self.node.state, self.wall_clock()
         if state.config.by_invite and abs(unix_s - now - state.clock_offset_s) > CLOCK_JUMP_S:
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
