@@ -35,7 +35,8 @@ IMPORT = re.compile(r"^(?:from (\w+)[\w.]* import |import (\w+))", re.MULTILINE)
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
     folder = tmp_path_factory.mktemp("dist")
     with tarfile.open(next(SdistBuilder(str(ROOT)).build(directory=str(folder)))) as sdist:
-        sdist.extractall(folder / "source", filter="data")
+        sdist.extraction_filter = getattr(tarfile, "data_filter", None)  # 3.11.2 has none
+        sdist.extractall(folder / "source")
     builder = WheelBuilder(str(next((folder / "source").iterdir())))
     with zipfile.ZipFile(next(builder.build(directory=str(folder), versions=["standard"]))) as file:
         return {name: file.read(name) for name in file.namelist()}

@@ -20,7 +20,7 @@ FILES = [
 
 def test_nothing_says_to_install_the_project_by_name() -> None:
     by_name = re.compile(
-        r"p2pdiloco\[|(pipx?|tool) install[\s'\"]+(-\S+[\s'\"]+)*p2pdiloco(?![-/])"
+        r"p2pdiloco\[(?!\w+\] @ )|(pipx?|tool) install[\s'\"]+(-\S+[\s'\"]+)*p2pdiloco(?![-/])"
     )
     assert [path for path in FILES if by_name.search(path.read_text())] == []
 

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pdiloco.pacing.schedule import Rules
+from p2pdiloco.features import Rules
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion

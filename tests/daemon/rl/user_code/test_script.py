@@ -8,7 +8,7 @@ import pytest
 from own_tasks import pack_task, says
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.pacing.schedule import Rules
+from p2pdiloco.features import Rules
 from p2pdiloco_daemon.rl.user_code.conventions import Misuse, UserCode, name_of
 from p2pdiloco_daemon.rl.user_code.script import Script
 from p2pdiloco_daemon.rl.user_code.task import OwnTask

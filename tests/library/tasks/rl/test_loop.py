@@ -10,9 +10,9 @@ import torch
 from rl_builders import TASKS, generated
 from rollout_builders import small_model
 
+from p2pdiloco.features import Rules
 from p2pdiloco.models.presets import embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.pacing.schedule import Rules
 from p2pdiloco.spec import InnerSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
