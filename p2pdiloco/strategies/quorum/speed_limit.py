@@ -9,6 +9,7 @@ import math
 
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.merge_limits import member_steps_limit, steps_limit
+from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.trust import is_lone
@@ -16,6 +17,9 @@ from p2pdiloco.strategies.quorum.trust import is_lone
 SHARE_AT_RISK = 1 / 20
 """The learner goes on beside an offered contribution for at most this share of the run. If that
 round fails, the next has more tokens than it can count."""
+UNCOUNTED_SHARE = 0.01
+"""The share of the run that a member merges uncounted before it defers. A speed that few merges
+have witnessed may be far too low, and should not stop a long run."""
 EXPLANATION = (
     "pausing at times until a second member is here, because this machine has become much faster "
     "than the others have seen it"
@@ -79,4 +83,6 @@ def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
 def _counts(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:
     assert register.chain
     most = node.speeds.allowance(node, register.chain)
-    return most is None or tokens <= most
+    uncounted = node.ledger.totals().rejected.get(DISCOUNTED, 0) / len(node.registers)
+    spare = UNCOUNTED_SHARE * (node.end_tokens or 0) - uncounted
+    return most is None or tokens <= max(most, spare)
