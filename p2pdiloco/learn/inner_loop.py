@@ -236,7 +236,7 @@ class InnerLoop(MicroBatchLoop[Row]):
     def measure_overhead_s(self, clock: Callable[[], float]) -> float:
         """Returns the time that a larger batch would save for each pass: launching kernels, and
         reading or dequantizing the weights. Weights, moments and the stream stay as they are."""
-        if self._spec.batch_steps == 1 or self.fit.micro_batch_size == 1:
+        if self.fit.micro_batch_size == 1:
             return 0.0
         [example], times_s = _as_examples(np.ones((1, OVERHEAD_TOKENS + 1), np.int64)), []
         for _ in range(OVERHEAD_PASSES):

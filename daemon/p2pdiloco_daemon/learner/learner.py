@@ -72,7 +72,12 @@ from p2pdiloco_daemon.system.processes.child import Child, Connection
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
-from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, LONG_DEADLINE_S, Activity
+from p2pdiloco_daemon.system.processes.watchdog import (
+    DEADLINE_S,
+    LONG_DEADLINE_S,
+    STARTING,
+    Activity,
+)
 
 __all__ = [
     "Alive",
@@ -467,7 +472,7 @@ class Learner(Supervisor[Command, Message]):
     def _report_crash(self, reason: str, restart_in_s: float) -> None:
         self._num_deaths += 1
         if self._hung_in:
-            self._num_hangs += FAILING_HANGS if self._hung_in is Activity.LOADING else 1
+            self._num_hangs += FAILING_HANGS if self._hung_in in STARTING else 1
         self._on_event(Died(reason, restart_in_s))
 
     def _on_exit(self, reason: str) -> None:

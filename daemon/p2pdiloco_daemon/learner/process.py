@@ -36,6 +36,7 @@ from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.group import Group, build_trainer, join_group
+from p2pdiloco_daemon.learner.heartbeat import heartbeats
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
@@ -48,6 +49,7 @@ from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 
 CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
@@ -64,7 +66,8 @@ class _Rank:
     why_fit: str
     checkpoint_problem: str | None
     compiled: CompiledLayers | None
-    overhead_s: float
+    overhead_s: float = math.inf
+    """Infinite with several ranks, which have divided the batch already."""
 
 
 def main(control_fd: int, memory_fd: int) -> None:
@@ -115,9 +118,22 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
     trainer = task.trainer(model, start.node_key, start.device, fit)
-    local = _prepare(start, spec, task, trainer, why_fit)
+    overhead_s = _warm_up(control, trainer) if spec.inner.batch_steps > 1 else 0.0
+    local = replace(_prepare(start, spec, task, trainer, why_fit), overhead_s=overhead_s)
     evaluator = TaskEvaluator(control, task, model)
     _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
+
+
+def _warm_up(control: LearnerSocket, trainer: LocalModel) -> float:
+    """Returns the overhead of a pass. These first passes are tiny, so a hang is noticed soon."""
+    if not isinstance(trainer, InnerLoop):
+        return math.inf
+    beat = partial(control.post, messages.Alive(Activity.WARMING_UP.name))
+    beat()
+    with heartbeats(beat):
+        overhead_s = trainer.measure_overhead_s(time.perf_counter)
+    control.post(messages.Alive(Activity.LOADING.name))
+    return overhead_s
 
 
 def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
@@ -158,12 +174,10 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
 
 def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
     torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
-    compiled, overhead_s = None, math.inf  # several ranks have divided the batch already
-    if isinstance(trainer, InnerLoop) and trainer.parallelism.is_alone:
-        overhead_s = trainer.measure_overhead_s(time.perf_counter)
+    compiled = None
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
-    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled, overhead_s)
+    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:

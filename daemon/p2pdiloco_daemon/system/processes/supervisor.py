@@ -15,7 +15,7 @@ from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, 
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
-from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, Activity, Watchdog
+from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, STARTING, Activity, Watchdog
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ class Supervisor(ABC, Generic[C, M]):
     async def _started(self) -> Child[C] | None:
         """Returns None if `stop` came first."""
         # A lock that was held during a fork would block the next fork too.
-        forkserver = None if self._hung_in is Activity.LOADING else self._forkserver
+        forkserver = None if self._hung_in in STARTING else self._forkserver
         starting: asyncio.Task[Child[C]] = asyncio.create_task(
             start_child(self.name, self.module, self._threads, self._memory_fd, forkserver)
         )

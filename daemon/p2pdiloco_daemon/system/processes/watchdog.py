@@ -36,6 +36,7 @@ STARVED_CORES = 0.1
 
 class Activity(Enum):
     LOADING = "loading"
+    WARMING_UP = "warming up"
     FIRST_STEP = "taking its first step"
     TRAINING = "training"
     SAVING = "saving"
@@ -45,6 +46,7 @@ class Activity(Enum):
     WAITING = "exchanging fragments or waiting"
 
 
+STARTING = (Activity.LOADING, Activity.WARMING_UP)
 _LENGTHY = (Activity.LOADING, Activity.FIRST_STEP, Activity.SAVING, Activity.PLAYING)
 """The activities that report no progress, and whose length no earlier step predicts."""
 
