@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 from p2pdiloco_daemon.learner.learner import Died, Learner, LearnerOptions, Ready
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
@@ -28,6 +28,7 @@ further = partial(pytest.param, marks=pytest.mark.exhaustive)
         ("torch.autograd backward stopped", "taking its first step"),
         (f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
         (f"{LEARNER}.observers answers_of spinning", "scoring"),
+        further("torch.nn.functional linear spinning", "warming up"),
         further("torch seed deadlocked", "loading"),
         further("torch.autograd backward rank", "taking its first step"),
     ],
@@ -45,7 +46,9 @@ def test_a_hung_learner_is_restarted(
             real_charge(dog, before, usage)
 
     async def main() -> None:
-        async with learner_stage.open_stage(tmp_path, SPEC) as stage:
+        inner = InnerSpec(batch_divisor=4 if words == "warming up" else 1)
+        spec = SPEC.model_copy(update={"inner": inner})
+        async with learner_stage.open_stage(tmp_path, spec) as stage:
             stage.install_all(version=0)
             stage.learner.snapshot(0, 0)
             if words == "scoring":
@@ -53,7 +56,7 @@ def test_a_hung_learner_is_restarted(
                     await stage.learner.examine(stage.values, wants_answers=True)
             died = await stage.next(Died)
             assert "hung" in died.reason and words in died.reason
-            assert stage.learner.is_failing == (words == "loading")
+            assert stage.learner.is_failing == (words in ("loading", "warming up"))
             await stage.next(Ready, stage.events.index(died))
             stage.install_all(version=0)
             await stage.steps(2)
