@@ -75,12 +75,15 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn
 
 
-@pytest.mark.parametrize("name", [n for n in ADAPTER_CELLS if arm_name(n, "0.4") in STORED])
-def test_the_forecast_of_check_is_within_a_quarter_of_what_was_measured(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "defaults"),
+    [(n, d) for n in ADAPTER_CELLS for d in ("0.4", "0.5") if arm_name(n, d) in STORED],
+)
+def test_the_forecast_of_check_is_within_a_quarter_of_what_was_measured(name, defaults) -> None:
     cell = ADAPTER_CELLS[name]
-    measured = statistics.mean(speed_ups(STORED, arm_name(name, "0.4"), cell))
+    measured = statistics.mean(speed_ups(STORED, arm_name(name, defaults), cell))
 
-    spec = AdapterJob.spec(cell.steps * cell.limit, 0, "0.4", {})
+    spec = AdapterJob.spec(cell.steps * cell.limit, 0, defaults, cell.settings)
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     genesis = GenesisSpec(num_parameters=12, tensors=tensors, state_digests=digests)
