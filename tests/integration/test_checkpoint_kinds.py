@@ -59,7 +59,9 @@ def start(adapter: AdapterSpec | None) -> tuple[Task, str]:
     """The run of the checkpoint in BASE, and the warnings of `check`."""
     data = DataSpec(source="files", paths=("chats.jsonl",))
     draft = with_defaults(fine_tuning("a", str(BASE), data, adapter, 128))
-    draft = draft.model_copy(update={"inner": draft.inner.model_copy(update={"batch_size": 2})})
+    # The rounding of a merged adapter is close to the tolerance, and depends on its weights.
+    inner = {"batch_size": 2} | ({"betas": (0.7, 0.95)} if adapter else {})
+    draft = draft.model_copy(update={"inner": draft.inner.model_copy(update=inner)})
     checked = trial.try_draft(TrialRequest(draft=draft, directory=FIRST))
     task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(FIRST))
     return task, "\n".join(checked.report.warnings)
