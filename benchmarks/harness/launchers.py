@@ -106,13 +106,16 @@ class Executed:
 
     wrapper: tuple[str, ...] = ()
     """The words before the command."""
+    is_supervised: bool = True
+    """Whether it ends with this process. Such a `join` leaves no server behind."""
 
     def start(
         self, arguments: Sequence[str], machine: Machine, log_fd: int, env: Mapping[str, str]
     ) -> "subprocess.Popen[bytes]":
         command = cli_command(*arguments)
+        command += ["--supervisor-fd", str(supervisor_pipe())] if self.is_supervised else []
         return subprocess.Popen(
-            (*machine.prefix, *self.wrapper, *command, "--supervisor-fd", str(supervisor_pipe())),
+            (*machine.prefix, *self.wrapper, *command),
             pass_fds=(supervisor_pipe(),),
             stdin=subprocess.DEVNULL,
             stdout=log_fd,

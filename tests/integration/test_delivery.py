@@ -17,6 +17,7 @@ from benchmarks.harness.daemons import (
     is_running,
     wait_until,
 )
+from benchmarks.harness.launchers import FORKED, Executed, Launcher
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.first_peer.members_file import read_members
@@ -35,9 +36,11 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def finish_without_first_peer(root: Path, port: int, stack: ExitStack) -> NodeProcess:
+def finish_without_first_peer(
+    root: Path, port: int, stack: ExitStack, launcher: Launcher = FORKED
+) -> NodeProcess:
     stack.callback((first := BootstrapProcess(root, port=port, spec=ENDING)).end)
-    stack.callback((node := NodeProcess(root / "node", first.invite)).end)
+    stack.callback((node := NodeProcess(root / "node", first.invite, launcher=launcher)).end)
     wait_until("merges", lambda: tokens_merged(node))
     wait_until("its address, for the order", lambda: read_members(first.directory).member_addresses)
     node.children()
@@ -88,7 +91,10 @@ def test_the_final_model_reaches_the_owner(
 def test_join_exits_and_a_process_without_a_learner_serves_on(
     cause: str, tmp_path: Path, stack: ExitStack
 ) -> None:
-    node = finish_without_first_peer(tmp_path, port := free_port(), stack)
+    node = finish_without_first_peer(
+        tmp_path, port := free_port(), stack, Executed(is_supervised=False)
+    )
+    stack.callback(revoke_lease, node.directory)
     server = psutil.Process(int(re.findall(r"process (\d+) serves .* 24 h", node.words())[0]))
     wait_until("its page", lambda: tokens_merged(node))
     (p2pd,) = server.children(recursive=True)
