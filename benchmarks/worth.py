@@ -143,6 +143,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--gsm8k", type=Path, metavar="FILE", help="for the cells lora-...")
     parser.add_argument("--defaults", nargs="+", default=[DEFAULTS], help="their recipes")
     parser.add_argument("--cache", type=Path, default=CACHE, help="keeps their pretrained model")
+    parser.add_argument("--compile", action="store_true", help="their steps, with a C++ compiler")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--only", choices=("ladder", "swarm"))
     parser.add_argument("--report", action="store_true", help="only write what is stored")
@@ -189,7 +190,7 @@ def main() -> None:
     if arguments.report:
         _write_report(arguments.output)
         return
-    adapters = AdapterJob(arguments.gsm8k, arguments.cache)
+    adapters = AdapterJob(arguments.gsm8k, arguments.cache, compiles=arguments.compile)
     if arguments.try_rung:
         name, k, batch, factor = arguments.try_rung
         if name == "lora":

@@ -4,7 +4,7 @@ import asyncio
 import copy
 import json
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import torch
 from safetensors.torch import load_model, save_model
+from torch.nn.functional import cross_entropy
 
 from benchmarks.convergence.adapter_cells import (
     AWAY_SHARE,
@@ -27,15 +28,18 @@ from benchmarks.convergence.adapter_cells import (
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
 from benchmarks.convergence.workloads import install
 from benchmarks.convergence.worth_runs import FIRST_PEER, SCRATCH, until_the_end, with_settings
+from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_network import GOODPUT
-from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from benchmarks.harness.virtual_swarm import SAVE_PERIOD_S, Member, VirtualSwarm
 from p2pdiloco.bandwidth.relay_share import RelayLoad, tightest_share
 from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.packing import Row
 from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import timing
@@ -53,6 +57,8 @@ class AdapterJob:
     data: Path
     cache: Path
     pretraining_steps: int = 1000
+    compiles: bool = False
+    """Whether the passes are compiled. Otherwise a toy's step is mostly Python."""
 
     def alone(self, steps: int, settings: Alone, seed: int) -> dict[str, Any]:
         """Trains for the time of so many steps of the default batch."""
@@ -64,28 +70,8 @@ class AdapterJob:
     def swarm(self, cell: AdapterCell, spec: RunSpec) -> dict[str, Any]:
         names = [f"m{i}" for i in range(len(cell.speeds))]
         spec, trainers = self._trainers(spec, names)
-        members = [_member(cell, spec, i, trainer) for i, trainer in enumerate(trainers)]
-        run_s = cell.steps * STEP_S * cell.slowness * (1 + cell.overhead)
-        no_grace = patch.object(timing.AdaptiveTiming, "grace_until", lambda own, *_: own.node.now)
-        with (
-            tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
-            patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / self._scale),
-            nullcontext() if cell.has_grace else no_grace,
-        ):
-            nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
-            nodes.network.payload_scale = self._scale
-            nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
-
-            async def scenario() -> dict[str, Any]:
-                nodes.start(*members, _first_peer(cell, names))
-                async with asyncio.TaskGroup() as absences:
-                    for member, share in zip(members, cell.away, strict=False):
-                        absences.create_task(_stay_away(nodes, member, share, run_s))
-                facts = await until_the_end(nodes, names[0], run_s)
-                install(trainers[0], [each.copy() for each in nodes.anchors(names[0])])
-                return facts
-
-            facts = nodes.play(scenario)
+        facts, anchors = play(cell, spec, trainers, self._scale)
+        install(trainers[0], anchors)
         return {"loss": self._loss(trainers[0]), **facts, "forecast": forecast(cell, spec)}
 
     @staticmethod
@@ -108,7 +94,10 @@ class AdapterJob:
         spec = with_layout_of(model, draft)
         streams = (TextStream(self._text, LENGTH, spec.seed, name) for name in names)
         fragments = fragments_of(spec)
-        return spec, [InnerLoop(copy.deepcopy(model), s, spec.inner, fragments) for s in streams]
+        trainers = [InnerLoop(copy.deepcopy(model), s, spec.inner, fragments) for s in streams]
+        for trainer in trainers if self.compiles else ():
+            _compile(trainer)
+        return spec, trainers
 
     def _adapted(self, spec: RunSpec) -> torch.nn.Module:
         assert spec.adapter
@@ -146,6 +135,36 @@ class AdapterJob:
         return model
 
 
+def play(
+    cell: AdapterCell, spec: RunSpec, trainers: Sequence[InnerLoop], payload_scale: float
+) -> tuple[dict[str, Any], list[Vector]]:
+    """Runs the cell from the first trainer's weights. Returns its figures and its final model."""
+    members = [_member(cell, spec, i, trainer) for i, trainer in enumerate(trainers)]
+    names = [member.name for member in members]
+    run_s = cell.steps * STEP_S * cell.slowness * (1 + cell.overhead)
+    no_grace = patch.object(timing.AdaptiveTiming, "grace_until", lambda own, *_: own.node.now)
+    with (
+        tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
+        patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / payload_scale),
+        nullcontext() if cell.has_grace else no_grace,
+        shared_decoding(),
+    ):
+        nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
+        nodes.save_period_s = SAVE_PERIOD_S if cell.away else run_s
+        nodes.network.payload_scale = payload_scale
+        nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
+
+        async def scenario() -> tuple[dict[str, Any], list[Vector]]:
+            nodes.start(*members, _first_peer(cell, names))
+            async with asyncio.TaskGroup() as absences:
+                for member, share in zip(members, cell.away, strict=False):
+                    absences.create_task(_stay_away(nodes, member, share, run_s))
+            facts = await until_the_end(nodes, names[0], run_s)
+            return facts, [each.copy() for each in nodes.anchors(names[0])]
+
+        return nodes.play(scenario)
+
+
 def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
     """Returns the speed-up that `check` expects for the adapter that the links carry."""
     assert spec.genesis
@@ -158,6 +177,20 @@ def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
     run = spec.model_copy(update={"genesis": weighed})
     speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * min(steps_s)).speed_up
     return speed_up and round(speed_up, 2)
+
+
+def _compile(trainer: InnerLoop) -> None:
+    compiled = torch.compile(_window_loss, dynamic=False, options={"size_asserts": False})
+
+    def loss(rows: Sequence[Row]) -> torch.Tensor:
+        losses = [compiled(trainer.model, torch.tensor(window.tokens)) for (window,) in rows]
+        return torch.stack(losses).mean()
+
+    vars(trainer)["_loss"] = loss
+
+
+def _window_loss(model: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
+    return cross_entropy(model(tokens[None, :-1], use_cache=False).logits[0], tokens[1:])
 
 
 def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:

@@ -11,12 +11,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import SFTConfig, SFTTrainer
 
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, training_shards
 
 PACKED_EXAMPLES = 1000
 """TRL packs so many at a time."""
+WARMUP_STEPS = 10
 
 
 def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows: int) -> SFTTrainer:
@@ -27,13 +29,39 @@ def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows:
     return _trainer(spec, first, examples, packing=True, **options)
 
 
+def epoch_trainer(spec: RunSpec, first: Path, rate: float, batch_size: int) -> SFTTrainer:
+    """It makes one pass over all examples, with a short warm-up and a linear decay."""
+    shards = (
+        Shard(RunFiles.in_directory(first).root / file.name) for file in training_shards(spec)
+    )
+    examples = [example for shard in shards for example in shard]
+    return _trainer(
+        spec,
+        first,
+        examples,
+        torch.bfloat16,
+        num_train_epochs=1,
+        learning_rate=rate,
+        per_device_train_batch_size=batch_size,
+        warmup_steps=WARMUP_STEPS,
+        gradient_checkpointing=False,
+        padding_free=True,
+        max_length=None,
+        seed=spec.seed,
+    )
+
+
 def _stream(spec: RunSpec, first: Path, node_key: str) -> ShardStream:
     folder = RunFiles.in_directory(first).data
     return ShardStream(folder, len(training_shards(spec)), spec.seed, node_key)
 
 
 def _trainer(
-    spec: RunSpec, first: Path, examples: Iterable[Example], **options: object
+    spec: RunSpec,
+    first: Path,
+    examples: Iterable[Example],
+    dtype: torch.dtype = torch.float32,
+    **options: object,
 ) -> SFTTrainer:
     assert spec.adapter
     files = RunFiles.in_directory(first)
@@ -47,7 +75,7 @@ def _trainer(
         **options,
     )
     return SFTTrainer(
-        AutoModelForCausalLM.from_pretrained(files.base, dtype=torch.float32),
+        AutoModelForCausalLM.from_pretrained(files.base, dtype=dtype),
         settings,
         train_dataset=Dataset.from_list(labelled_rows(examples)),
         processing_class=AutoTokenizer.from_pretrained(files.tokenizer),

@@ -28,7 +28,7 @@ class _JumpingSelector(selectors.DefaultSelector):
         self.jobs: list[tuple[VirtualExecutor, Callable[[], None]]] = []
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        ready = super().select(0)
+        ready = [] if timeout == 0 else super().select(0)
         self._turns += 1
         if (not ready and timeout != 0) or self._turns >= TURNS_MAX:
             self._turns = 0

@@ -170,7 +170,7 @@ class VirtualSwarm:
         self.owner, packed = self.identity("owner"), canonical_bytes(self.spec)
         signature = self.owner.sign(bytes_to_sign(packed))
         self._signed = SignedSpec(packed, self.owner.public_key, signature)
-        self.network = VirtualNetwork()
+        self.network, self.save_period_s = VirtualNetwork(), SAVE_PERIOD_S
         self.nodes: dict[str, VirtualNode] = {}
         self.links = self.network.links
         self._names: dict[str, str] = {}
@@ -293,7 +293,7 @@ class VirtualSwarm:
         await asyncio.sleep(0)  # the others that start now are listed too
         shell.post(events.PeersFound(tuple(map(PeerId, self.network.contents))))
         while True:
-            await asyncio.sleep(SAVE_PERIOD_S)
+            await asyncio.sleep(self.save_period_s)
             shell.save()
 
 

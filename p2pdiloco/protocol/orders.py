@@ -139,8 +139,11 @@ def fingerprint(peer: str) -> bytes:
     return hashlib.blake2b(peer.encode(), digest_size=_FINGERPRINT_BYTES).digest()
 
 
+_NO_AMENDMENT = Amendment()
+
+
 def amendment_of(order: Order | None) -> Amendment:
-    return order.body if order and isinstance(order.body, Amendment) else Amendment()
+    return order.body if order and isinstance(order.body, Amendment) else _NO_AMENDMENT
 
 
 def targets_of(order: Order | None) -> tuple[Target, ...]:
