@@ -12,9 +12,8 @@ from importlib import metadata
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-DataFormat = Literal["text", "chat", "images"]
-"""Packed documents in which every token is a target, conversations with marked answers, or images
-with their classes."""
+DataFormat = str
+"""What a task's examples are: a key of `spec.traits.TRAITS`."""
 
 
 class Registry(UserDict[str, Any]):

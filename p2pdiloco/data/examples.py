@@ -21,8 +21,9 @@ from p2pdiloco.data.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.traits import TRAITS
 
 BATCH_CHARACTERS = 1 << 18
 """Text per call of the tokenizer, which takes some hundred bytes of memory for each character."""
@@ -68,13 +69,15 @@ def to_examples(
 
 
 class Encoder(Protocol[_Piece]):
-    """Tokenizes in two steps, of which the first is cheap. Pieces may be given in any portions."""
+    """Makes a task's examples. Its class takes the `DataSpec`, the tokenizer and a `DataReport`."""
 
-    def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]: ...
+    def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]:
+        """Parses, which is cheap, and is repeated after an interruption."""
 
     def num_characters(self, piece: _Piece) -> int: ...
 
-    def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]: ...
+    def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]:
+        """Tokenizes. Pieces may be given in any portions."""
 
 
 def choose_encoder(
@@ -85,15 +88,16 @@ def choose_encoder(
     report: DataReport,
 ) -> tuple[DataFormat, Encoder[Any], Iterator[tuple[int, Record]]]:
     """Returns the task as `to_examples` does, its encoder, and all of the numbered `records`."""
-    is_guessed = task is None
     if task is None:
         head = next(_batches(records, lambda item: num_characters(item[1])), [])
         in_chats = sum(num_characters(r) for _, r in head if isinstance(r, Conversation))
         task = "chat" if 2 * in_chats > sum(num_characters(r) for _, r in head) else "text"
         records = chain(head, records)
-    if task == "chat":
-        return task, _ChatEncoder(data, tokenizer, report), records
-    return task, _TextEncoder(data, tokenizer, report, is_guessed=is_guessed), records
+        if not TRAITS[task].marks_answers:
+            return task, TextEncoder(data, tokenizer, report, is_guessed=True), records
+    path = TRAITS[task].encoder
+    assert path, f"{task} is not made of text"
+    return task, load(path)(data, tokenizer, report), records
 
 
 def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
@@ -101,7 +105,7 @@ def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Exampl
     return chain(_require_first(examples, report), examples)
 
 
-class _ChatEncoder:
+class ChatEncoder:
     """Makes one example of each conversation, with the assistant's turns as targets."""
 
     def __init__(
@@ -202,7 +206,7 @@ class _ChatText(Document):
     """A rendered conversation, whose special tokens are the template's."""
 
 
-class _TextEncoder:
+class TextEncoder:
     """Makes one example of each document, or several of a long one. All tokens are targets."""
 
     def __init__(
@@ -211,7 +215,7 @@ class _TextEncoder:
         tokenizer: PreTrainedTokenizerBase,
         report: DataReport,
         *,
-        is_guessed: bool,
+        is_guessed: bool = False,
     ) -> None:
         self._length = data.sequence_length
         self._is_guessed = is_guessed

@@ -10,6 +10,7 @@ from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.rows import EMPTY_TEXT
 from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec.traits import TRAITS
 
 NOTABLE_SHARE = 0.1
 """Less than this is only listed in the report."""
@@ -22,7 +23,7 @@ class Judge:
     """Counts the examples that pass through `observed`."""
 
     def __init__(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> None:
-        self._ends = end_of_turn_ids(tokenizer) if task == "chat" else []
+        self._ends = end_of_turn_ids(tokenizer) if TRAITS[task].imitates_answers else []
         self._added = list(tokenizer.added_tokens_decoder)
         self._examples_with = np.zeros(max(tokenizer.get_vocab().values()) + 1, np.int64)
         self._num_examples = self._num_endless = 0

@@ -1,6 +1,6 @@
 """The data pipeline's shared types: records, examples, and a report."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
@@ -60,7 +60,7 @@ Record = Document | Conversation
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One sequence as the model sees it."""
+    """One sequence as the model sees it, or several that are `joined` to be learnt together."""
 
     tokens: npt.NDArray[np.int64]
     """[n]"""
@@ -71,6 +71,24 @@ class Example:
     @property
     def num_targets(self) -> int:
         return int(self.is_target[1:].sum())
+
+    @staticmethod
+    def joined(sequences: Sequence["Example"]) -> "Example":
+        """Pads them to one length, so that shards and streams need not know where each ends."""
+        shape = len(sequences), max(len(each.tokens) for each in sequences)
+        tokens, is_target = np.zeros(shape, np.int64), np.zeros(shape, np.bool_)
+        for index, each in enumerate(sequences):
+            tokens[index, : len(each.tokens)] = each.tokens
+            is_target[index, 1 : len(each.tokens)] = each.is_target[1:]
+        return Example(tokens.ravel(), is_target.ravel())
+
+    def sequences(self, count: int) -> list["Example"]:
+        """Returns the `count` sequences that were joined, each through its last target."""
+        if count == 1:
+            return [self]
+        rows, masks = np.array_split(self.tokens, count), np.array_split(self.is_target, count)
+        trimmed = zip(rows, (np.trim_zeros(mask, "b") for mask in masks), strict=True)
+        return [Example(tokens[: len(mask)], mask) for tokens, mask in trimmed]
 
 
 @dataclass(frozen=True, slots=True)

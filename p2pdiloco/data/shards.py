@@ -42,6 +42,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
+from p2pdiloco.spec.traits import TRAITS
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -173,7 +174,7 @@ def write_shards(
     """Writes shards that each sample all of the data, or its first rows that fit `max_tokens`.
     `validation` is held out in place of a part of the data. Equal input gives equal bytes."""
     id_max = max(tokenizer.get_vocab().values())
-    form = _RowFormat(next(w for w in _WIDTHS if id_max < 256**w), has_mask=task == "chat")
+    form = _RowFormat(next(w for w in _WIDTHS if id_max < 256**w), TRAITS[task].marks_answers)
 
     def rows(source: Iterable[Example]) -> Iterator[bytes]:
         if form.has_mask:

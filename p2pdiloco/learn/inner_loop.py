@@ -18,8 +18,8 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.learn.loss import batch_loss
-from p2pdiloco.learn.packing import Batch, Row, collate, objection_to_packing, pack
+from p2pdiloco.learn.loss import Objective, batch_loss
+from p2pdiloco.learn.packing import Batch, Row, objection_to_packing, pack
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.fit import Fit, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
@@ -154,11 +154,15 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         raise NotImplementedError
 
     def _loss(self, examples: Sequence[E]) -> torch.Tensor:
-        """Returns the mean loss over the examples' targets."""
+        """Returns the examples' mean loss."""
         raise NotImplementedError
 
     def _num_targets(self, examples: Sequence[E]) -> int:
         raise NotImplementedError
+
+    def _weight(self, examples: Sequence[E]) -> int:
+        """The number of terms of which `_loss` is the mean."""
+        return self._num_targets(examples)
 
     def step(self) -> StepResult:
         """One inner step; a step with a gradient that is not finite is skipped, not counted."""
@@ -191,12 +195,12 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
 
     def _accumulate(self, examples: Sequence[E]) -> float:
-        """The batch's loss and its gradient. Each micro-batch is weighted by its target tokens, so
+        """The batch's loss and its gradient. Each micro-batch counts by its weight, so
         the gradient does not depend on how the batch is split."""
-        size, num_targets, losses = self.fit.micro_batch_size, self._num_targets(examples), []
+        size, weight, losses = self.fit.micro_batch_size, self._weight(examples), []
         for part, factor in self.parallelism.micro_batches(examples, size):
             with self._precision.autocast():
-                loss = self._loss(part) * (factor * self._num_targets(part) / num_targets)
+                loss = self._loss(part) * (factor * self._weight(part) / weight)
             self._precision.backward(loss)
             losses.append(loss.detach())
         return sum(torch.stack(losses).tolist()) if losses else 0.0
@@ -216,11 +220,13 @@ class InnerLoop(MicroBatchLoop[Row]):
         *,
         bf16: bool = False,
         fit: Fit | None = None,
+        objective: Objective | None = None,
     ) -> None:
         fit = fit or Fit("bf16" if bf16 else "float32", spec.batch_size)
         super().__init__(model, spec, fragments, device, fit)
         if fit.precision == "4bit" and not self._traits.shares_host_memory:
             keep_embedding_on_host(self.model)
+        self._objective = objective or Objective(self.model)
         self._stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None
 
@@ -268,7 +274,10 @@ class InnerLoop(MicroBatchLoop[Row]):
     def _loss(self, examples: Sequence[Row]) -> torch.Tensor:
         if head_of(self.model) is None:
             self.remarks.add("this architecture's logits are computed whole, which takes memory")
-        return batch_loss(self.model, collate(self.model, examples))
+        return self._objective.loss(examples)
+
+    def _weight(self, examples: Sequence[Row]) -> int:
+        return sum(self._objective.weight(example) for row in examples for example in row)
 
     def _num_targets(self, examples: Sequence[Row]) -> int:
         return sum(example.num_targets for row in examples for example in row)

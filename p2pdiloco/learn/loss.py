@@ -12,7 +12,25 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.cross_entropy import head_of
-from p2pdiloco.learn.packing import Batch, collate, forward
+from p2pdiloco.learn.packing import Batch, Row, collate, forward
+
+
+class Objective:
+    """How a task collates its examples, and their loss. This one is next-token cross-entropy."""
+
+    def __init__(self, model: PreTrainedModel) -> None:
+        self.model = model
+
+    def collate(self, rows: Sequence[Row]) -> Batch:
+        return collate(self.model, rows)
+
+    def loss(self, rows: Sequence[Row]) -> Tensor:
+        """The mean loss of a micro-batch."""
+        return batch_loss(self.model, self.collate(rows))
+
+    def weight(self, example: Example) -> int:
+        """The number of terms that an example has in that mean."""
+        return example.num_targets
 
 
 def target_loss(model: PreTrainedModel, examples: Sequence[Example]) -> Tensor:
@@ -21,15 +39,28 @@ def target_loss(model: PreTrainedModel, examples: Sequence[Example]) -> Tensor:
 
 
 def batch_loss(model: torch.nn.Module, batch: Batch) -> Tensor:
-    """Mean nats per target token; in training mode, plus the balancing loss of `forward`.
+    """Mean nats per target token; in training mode, plus the balancing loss of `forward`."""
+    (nats,), balancing = mean_losses(model, batch, [len(batch.targets_n)])
+    return nats + balancing
+
+
+def mean_losses(
+    model: torch.nn.Module, batch: Batch, counts: Sequence[int]
+) -> tuple[list[Tensor], Tensor | float]:
+    """The mean nats of consecutive groups of `counts` targets, and the balancing loss.
 
     The head is the largest layer, so a hook gives it the wanted positions only. If these are more
     than one chunk, it gives it a single one, and the loss is computed from the layer's inputs.
     """
-    head = head_of(model)
+
+    def groups(values: Tensor) -> Sequence[Tensor]:
+        return values.split_with_sizes(counts) if len(counts) > 1 else [values]  # saves a copy
+
+    head, targets = head_of(model), groups(batch.targets_n)
     if head is None:
         logits_bsv, balancing = forward(model, batch)
-        return cross_entropy(_wanted(logits_bsv, batch).float(), batch.targets_n) + balancing
+        logits_nv = _wanted(logits_bsv, batch).float()
+        return list(map(cross_entropy, groups(logits_nv), targets)), balancing
     is_chunked = len(batch.targets_n) > head.chunk_tokens
     hidden: list[Tensor] = []
 
@@ -40,8 +71,8 @@ def batch_loss(model: torch.nn.Module, batch: Batch) -> Tensor:
     with head.layer.register_forward_pre_hook(select):
         logits, balancing = forward(model, batch)
     if is_chunked:
-        return head.mean_loss(hidden[0], batch.targets_n) + balancing
-    return cross_entropy(logits.flatten(0, 1).float(), batch.targets_n) + balancing
+        return list(map(head.mean_loss, groups(hidden[0]), targets)), balancing
+    return list(map(cross_entropy, groups(logits.flatten(0, 1).float()), targets)), balancing
 
 
 def _wanted(values: Tensor, batch: Batch) -> Tensor:

@@ -308,5 +308,5 @@ def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
     if product not in traits.fuses_attention:
         return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
-    packs = spec.manifest and spec.manifest.task == "chat"
+    packs = spec.traits.marks_answers
     return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0

@@ -114,7 +114,7 @@ def _fallback_warning(draft: RunSpec) -> str | None:
 
 def _optimizer_warning(draft: RunSpec) -> str | None:
     """Names the settings that suit the owner's optimizer, or the owner's batch."""
-    if draft.model.checkpoint or draft.task_name not in ("text", "chat"):
+    if draft.model.checkpoint or not draft.traits.encoder:
         return None
     spec, given, width = with_defaults(draft), given_in(draft), width_of(draft.model)
     step_tokens = spec.inner.batch_size * spec.data.sequence_length

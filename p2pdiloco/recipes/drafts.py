@@ -21,6 +21,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
+from p2pdiloco.spec.traits import task_traits
 
 FINE_TUNING_EPOCHS = 3
 """As in the trainers of transformers and TRL."""
@@ -43,7 +44,8 @@ costs the script a millisecond."""
 
 def new_model(name: str, preset: Preset | None, data: DataSpec, task: str | None) -> RunSpec:
     """Returns a draft that trains a preset from random weights, by default the smallest."""
-    model = ModelSpec(preset=preset or ("tiny-vit" if task == "vision" else "tiny"))
+    smallest: Preset = "tiny-vit" if task_traits(task).classifies_images else "tiny"
+    model = ModelSpec(preset=preset or smallest)
     return RunSpec(name=name, defaults=DEFAULTS, task=task, model=model, data=data)
 
 

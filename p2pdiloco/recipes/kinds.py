@@ -67,7 +67,7 @@ def _recipe_of_0_3(draft: RunSpec) -> Recipe:
 
 
 def _quorum_recipe(draft: RunSpec) -> Recipe:
-    model, is_vision = draft.model, draft.data_format == "images"
+    model, is_vision = draft.model, draft.traits.classifies_images
     if model.module:
         return script()
     if model.checkpoint:

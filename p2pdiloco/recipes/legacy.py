@@ -36,7 +36,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
         nonlocal draft
         draft = filled(draft, started, table, values)
 
-    model, is_vision = draft.model, draft.data_format == "images"
+    model, is_vision = draft.model, draft.traits.classifies_images
     fill("security", {"members_only": True, "robust": not draft.sync.gossips})
     for table, values in _gossip(draft).items():
         fill(table, values)
@@ -76,7 +76,7 @@ def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
     periods, gossips = _periods(draft), draft.sync.gossips
     sync = {**SPARSE, **periods, **({"error_decay": 0.8} if gossips else ERROR_FEEDBACK)}
     sync |= {"error_lookahead": 0.25} if "num_fragments" in periods else {}
-    rate = 1.0 if gossips else 0.5 if draft.data_format == "images" else 0.7
+    rate = 1.0 if gossips else 0.5 if draft.traits.classifies_images else 0.7
     return {"sync": sync, "outer": {"learning_rate": rate, "momentum": 0.0}}
 
 
@@ -131,7 +131,7 @@ def _periods(draft: RunSpec) -> Keys:
         return {}
     if sync.strategy != "quorum" or draft.model.checkpoint or draft.model.module:
         return {"inner_steps": max(6, sync.num_fragments, sync.overlap_steps + 1)}
-    is_vision = draft.data_format == "images"
+    is_vision = draft.traits.classifies_images
     steps = kinds.vision()["sync.inner_steps"] if is_vision else kinds.NEW_MODEL_STEPS
     count = sync.num_fragments if "num_fragments" in sync.model_fields_set else steps
     return {"inner_steps": max(steps, count, sync.overlap_steps + 1), "num_fragments": count}

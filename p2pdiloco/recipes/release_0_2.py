@@ -15,7 +15,7 @@ from p2pdiloco.spec import RunSpec
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
-    model, sync, is_vision = draft.model, draft.sync, draft.data_format == "images"
+    model, sync, is_vision = draft.model, draft.sync, draft.traits.classifies_images
     draft = filled(draft, started, "security", {"members_only": True, "robust": not sync.gossips})
     if is_vision and not model.checkpoint:
         draft = filled(draft, started, "inner", vision_inner(draft))

@@ -20,7 +20,7 @@ from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.section import Section, added
 from p2pdiloco.spec.sync import SyncSpec
-from p2pdiloco.spec.traits import TRAITS, TaskTraits
+from p2pdiloco.spec.traits import TaskTraits, task_traits
 
 DEFAULTS = "0.5"
 """The value of the key `defaults` in a new draft."""
@@ -168,7 +168,7 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _vision_fits(self) -> Self:
-        preset, is_vision = self.model.preset, self.data_format == "images"
+        preset, is_vision = self.model.preset, self.traits.classifies_images
         if preset in VISION_PRESETS and not is_vision:
             raise ValueError(f'model.preset {preset} classifies images; set task = "vision"')
         if preset and preset not in VISION_PRESETS and is_vision:
@@ -240,7 +240,7 @@ class RunSpec(Section):
 
     @property
     def traits(self) -> TaskTraits:
-        return TRAITS[self.data_format or self.task_name]
+        return task_traits(self.task_name)
 
     @property
     def task_code(self) -> str | None:
@@ -268,7 +268,7 @@ class RunSpec(Section):
         """The most tokens that one inner step of an honest learner has."""
         rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.step_examples
         row_tokens = self.data.sequence_length if self.traits.has_sequences else 1
-        return self.limits.max_step_tokens or rows * row_tokens
+        return self.limits.max_step_tokens or rows * self.traits.num_sequences * row_tokens
 
     @property
     def directions_agree(self) -> bool:

@@ -18,6 +18,7 @@ from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
+from p2pdiloco.spec.traits import task_traits
 
 SPEC_BYTES_MAX = 1 << 20
 """A signed spec must fit one message of this size."""
@@ -82,7 +83,7 @@ def parse_spec(text: str, source: str) -> RunSpec:
     _check_paths(values, source, text)
     if isinstance(data := values.get("data"), dict):
         _complete_data(data)
-    if values.get("task") == "vision":
+    if task_traits(str(values.get("task"))).classifies_images:
         values.setdefault("model", {"preset": VISION_PRESETS[0]})
     if "genesis" in values:
         raise UserError(

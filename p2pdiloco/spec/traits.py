@@ -7,6 +7,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pdiloco.registry import TASKS
 from p2pdiloco.spec.data import IMAGE_KEYS, TEXT_KEYS
 
 
@@ -14,6 +15,12 @@ from p2pdiloco.spec.data import IMAGE_KEYS, TEXT_KEYS
 class TaskTraits:
     """The defaults are those of a causal language model that learns from data."""
 
+    encoder: str | None = None
+    """The "module:name" of the `data.examples.Encoder` that turns records into its examples."""
+    marks_answers: bool = False
+    """Whether examples stay whole and have a mask of targets. Else they are joined into windows."""
+    num_sequences: int = 1
+    """The sequences in one example, of up to `data.sequence_length` tokens each."""
     unit: Literal["token", "image"] = "token"
     """The unit in which the run counts its work."""
     has_sequences: bool = True
@@ -40,12 +47,19 @@ class TaskTraits:
     def generates_text(self) -> bool:
         return self.pipeline_tag == "text-generation"
 
+    @property
+    def imitates_answers(self) -> bool:
+        """Whether an example shows the one answer that the model is to give."""
+        return self.marks_answers and self.num_sequences == 1
 
-_LANGUAGE = TaskTraits()
+    @property
+    def classifies_images(self) -> bool:
+        return self.pipeline_tag == "image-classification"
+
 
 TRAITS = {
-    "text": _LANGUAGE,
-    "chat": _LANGUAGE,
+    "text": TaskTraits(encoder="data.examples:TextEncoder"),
+    "chat": TaskTraits(encoder="data.examples:ChatEncoder", marks_answers=True),
     "images": TaskTraits(
         unit="image",
         has_sequences=False,
@@ -68,3 +82,9 @@ TRAITS = {
     ),
 }
 """By a task's data format, or by its name if it reads no data."""
+
+
+def task_traits(name: str | None) -> TaskTraits:
+    """Returns the traits of the task that a user has named; of text if there is no such task."""
+    known = name if name in TASKS else "text"
+    return TRAITS[TASKS[known].data_format or known]

@@ -15,6 +15,7 @@ from p2pdiloco.export.lessons import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
+from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.fit import Fit
@@ -41,9 +42,14 @@ class TextTask(Task):
         self._dealt = DealtStream(self._stream) if deck_of(self.spec, node_key) else None
         return self._dealt or self._stream
 
+    def objective(self, model: PreTrainedModel) -> Objective:
+        """Collates the examples that `spec.traits.encoder` has made, and gives their loss."""
+        return Objective(model)
+
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> InnerLoop:
-        fragments = fragments_of(self.spec)
-        return InnerLoop(model, self.batches(node_key), self.spec.inner, fragments, device, fit=fit)
+        stream, inner, fragments = self.batches(node_key), self.spec.inner, fragments_of(self.spec)
+        objective = self.objective(model)
+        return InnerLoop(model, stream, inner, fragments, device, fit=fit, objective=objective)
 
     @property
     def shard(self) -> int | None:

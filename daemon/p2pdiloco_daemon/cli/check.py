@@ -93,7 +93,8 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
 
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
-    for example in inputs.data.examples()[1]:
+    count = inputs.draft.traits.num_sequences
+    for example in (part for each in inputs.data.examples()[1] for part in each.sequences(count)):
         ids, labels = example.tokens.tolist(), example.tokens.copy()
         labels[~example.is_target] = IGNORED_LABEL
         text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)

@@ -18,6 +18,7 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models import earlier
 from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import sha256_of
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, hub_name_in, suggests_vision
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -58,7 +59,7 @@ def find_start(arguments: Namespace) -> Start:
     if not _is_adapter(model):
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(naming(model, arguments.adapter), notes, tokenizer=elsewhere)
-    if suggests_vision(arguments.data, None, None) or arguments.task == "vision":
+    if suggests_vision(arguments.data, None, None) or task_traits(arguments.task).classifies_images:
         raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))
     checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)

@@ -12,7 +12,7 @@ from typing import get_args
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, new_model
-from p2pdiloco.registry import DATA_TASKS, TASKS
+from p2pdiloco.registry import DATA_TASKS
 from p2pdiloco.spec import (
     VISION_PRESETS,
     AdapterSpec,
@@ -21,6 +21,7 @@ from p2pdiloco.spec import (
     RunSpec,
 )
 from p2pdiloco.spec.data import TOKENS_MAX
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
@@ -227,7 +228,7 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
         raise UserError("--adapter needs --model, the pretrained model to adapt")
     if task is None and suggests_vision(arguments.data, model, preset):
         task = "vision"
-    if task and TASKS[task].data_format == "images":
+    if task_traits(task).classifies_images:
         draft = vision_draft(name, model, preset, data, adapter, base)
     elif preset in VISION_PRESETS:
         raise UserError(f"--preset {preset} classifies images; use it with --task vision")

@@ -105,7 +105,7 @@ def _evaluate_here(request: Request) -> Findings:
     with replacing_checkpoint(request.checkpoint) as folder:
         task.export(weights[1], folder)
     models = (_model_with(task, anchors) for anchors in weights)
-    score = _accuracies if spec.data_format == "images" else _losses
+    score = _accuracies if spec.traits.classifies_images else _losses
     scores = _rewards(task, models) if spec.rl else score(task, models, request.checkpoint)
     return Findings(
         **scores,
@@ -162,7 +162,7 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
 
     before, after = (task.score(model, thorough=True) for model in models)
     assert before and after, "text and chats have held-out data"
-    if task.spec.data_format == "chat":
+    if task.spec.traits.imitates_answers:
         sampler = Sampler(checkpoint, _ANSWER_TOKENS, task.spec.seed, temperature=0)
         prompt = SAMPLE_QUESTION
         sample = f"{prompt}\n{sampler.answer([{'role': 'user', 'content': prompt}])}"

@@ -32,6 +32,7 @@ from p2pdiloco.registry import TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
@@ -54,7 +55,7 @@ _MOSTLY_IMAGES = (
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     """Builds the run in `directory`. If it `is_kept`, it no longer needs the owner's files."""
     draft = inputs.draft
-    if draft.data_format == "images":
+    if draft.traits.classifies_images:
         return build_vision_run(inputs, directory, is_kept)
     if draft.task or not look_like_images(draft.data.paths, inputs.base):
         return _build_text_run(inputs, directory, is_kept)
@@ -176,11 +177,12 @@ def _write_data(
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
     if draft.rl:
         return "rl", None, length
+    tokens_max = length * draft.traits.num_sequences
     if data_set is None:
         task = _task_without_data(inputs)
-        if task == "chat" and not trains_head(model):
+        if task_traits(task).imitates_answers and not trains_head(model):
             inputs.warnings += _out_of_reach(inputs, model, end_of_turn_ids(tokenizer))
-        return task, None, length
+        return task, None, tokens_max
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
@@ -195,6 +197,7 @@ def _write_data(
     inputs.warnings += judge.warnings(inputs.report)
     if not trains_head(model):
         inputs.warnings += _out_of_reach(inputs, model, judge.key_tokens())
+    first = first.sequences(draft.traits.num_sequences)[0]
     facts = DataFacts(
         files=inputs.report,
         num_examples=written.num_examples,
@@ -208,7 +211,7 @@ def _write_data(
         num_validation=written.num_validation,
         num_copies=written.num_copies,
     )
-    return draft.task or kind, facts, length if is_own else written.example_tokens_max
+    return draft.task or kind, facts, tokens_max if is_own else written.example_tokens_max
 
 
 def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> Iterator[str]:
@@ -226,7 +229,7 @@ def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> 
 
 def _task_without_data(inputs: Inputs) -> TaskName:
     has_template = bool(inputs.tokenizer.chat_template)
-    if inputs.draft.data_format == "chat" and not has_template:
+    if inputs.draft.traits.imitates_answers and not has_template:
         raise UserError("the tokenizer has no chat template; name one in data.chat_template")
     task = inputs.draft.task or ("chat" if has_template else "text")
     if inputs.draft.task is None:

@@ -12,6 +12,7 @@ from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
 from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
 from p2pdiloco_daemon.limits.estimates import plan_write_cache, save_period_s, scratch_bytes
 from p2pdiloco_daemon.preflight.machines import Admission
@@ -209,7 +210,7 @@ class Report(BaseModel):
     def _merge_lines(self) -> list[str]:
         members = f"{MEMBERS} {'members like this one' if self.step else 'gaming cards'}"
         if self.method.adaptive:
-            bound = "exactly" if self.task == "rl" else "at least"
+            bound = "exactly" if task_traits(self.task).rolls_out else "at least"
             head = f"{bound} {self.inner_steps} steps apart; with {members}:"
             lines = [
                 f"{each.uplink_mbit:3} Mbit/s: {_adaptive_words(each)}" for each in self.merges

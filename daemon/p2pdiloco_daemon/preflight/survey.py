@@ -15,6 +15,7 @@ from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
+from p2pdiloco.spec.traits import TRAITS
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -42,7 +43,8 @@ def survey(request: SurveyRequest) -> Survey:
     task, examples = to_examples(iter(sample), data, wanted, tokenizer, inputs.report)
     judge, notes = Judge(task, tokenizer), []
     longest = max(len(each.tokens) for each in judge.observed(islice(examples, EXAMPLES_MADE)))
-    if task == "chat" and longest > length:
+    longest //= TRAITS[task].num_sequences
+    if TRAITS[task].marks_answers and longest > length:
         length = min(1 << (longest - 1).bit_length(), limit)
         why = "the model takes no more" if limit == positions else "more takes much memory"
         outcome = "so that the chats fit" if longest <= limit else f"which cuts some chats; {why}"
@@ -57,7 +59,7 @@ def survey(request: SurveyRequest) -> Survey:
                 f"adapter.targets includes {targets[-1]}, because the data has tokens that the "
                 f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
             )
-    epochs = epochs_for(len(records)) if task == "chat" else FINE_TUNING_EPOCHS
+    epochs = epochs_for(len(records)) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
     return Survey(sequence_length=length, targets=targets, epochs=epochs, notes=notes)
 
 

@@ -275,7 +275,7 @@ def _take_step(
 
 def _step_tokens(spec: RunSpec, built: Built) -> float:
     """Returns the tokens that a step counts towards the end; of conversations, only answers."""
-    if spec.task_name == "chat" and built.data:
+    if spec.traits.marks_answers and built.data:
         return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
     return spec.inner.batch_steps * spec.step_tokens_max
 

@@ -32,7 +32,7 @@ def write_first_states(request: FirstStatesRequest) -> list[int]:
 
 def _tensors(spec: RunSpec, files: RunFiles) -> dict[str, Tensor]:
     """Loads the checkpoint as the owner did."""
-    if spec.data_format == "images":
+    if spec.traits.classifies_images:
         config = vision.checkpoint_config(str(files.model))
         model = vision.pretrained_classifier(str(files.base), config, spec.seed)
     else:

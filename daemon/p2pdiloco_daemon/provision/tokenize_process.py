@@ -16,6 +16,7 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.traits import TRAITS
 from p2pdiloco_daemon.provision.child_calls import (
     TOKENIZE,
     ByteCount,
@@ -38,11 +39,11 @@ def update_shards(
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
-            done = "read" if kind == "images" else "tokenized"
+            done = "read" if TRAITS[kind].classifies_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
     report = DataReport()
     with disk_access(files.data):
-        if kind == "images":
+        if TRAITS[kind].classifies_images:
             counts = _write_images(data, files, report, progress)
         else:
             counts = _write_tokens(data, kind, files, report, progress)
