@@ -49,7 +49,7 @@ def _batches(
         table = parquet.ParquetFile(file, buffer_size=CHUNK_BYTES, pre_buffer=False)
         wanted, unread = _columns(table.schema_arrow, shapes)
         for group in range(table.num_row_groups):
-            size.add(table.metadata.row_group(group).total_byte_size)
+            size.declare(table.metadata.row_group(group).total_byte_size)
             for batch in table.iter_batches(BATCH_ROWS, [group], wanted, use_threads=False):
                 yield unread, batch
         return

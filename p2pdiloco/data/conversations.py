@@ -25,7 +25,7 @@ Cells = dict[str, JsonValue]
 
 
 def read_conversation(
-    cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
+    cells: Cells, shape: tuple[str, ...], origin: str, system: str | None, *, is_pair: bool
 ) -> tuple[Conversation, list[str]]:
     """Returns the conversation and the warnings about its messages. Of a preference pair, the last
     answer alone is learnt: the turns before it are the prompt that both sides share."""
@@ -44,6 +44,8 @@ def read_conversation(
         turns = _history(extras.get("history")) + _joined(asked, answer, is_pair=is_pair)
     for name in filter(extras.__contains__, SYSTEMS):
         turns = _with_system(turns, extras[name])
+    if system and turns and turns[0].role != "system":
+        turns = [turn("system", system), *turns]
     first = max((i for i, t in enumerate(turns) if t.role == "user"), default=0) if is_pair else 0
     answers = {i: t.is_learnt and i >= first for i, t in enumerate(turns) if t.role == "assistant"}
     if not any(answers.values()):

@@ -6,6 +6,7 @@ Every cell stays a string.
 import csv
 import io
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -55,9 +56,11 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
             and _is_regular("\n".join(lines[layout.header_line - 1 :]), layout.delimiter, 2)
             and all(name.count("_") < 3 for name in layout.names)
         ]
-    if is_table and not layouts:
-        first = next(filter(str.strip, lines), "")
-        names = max((_cells(first, delimiter) for delimiter in delimiters), key=len)
+    if not layouts and (is_table or (shapes.takes_any and looks_like_table(head))):
+        likely = _likeliest_layout(lines, delimiters)
+        if shapes.takes_any:
+            return likely
+        names = _cells(lines[likely.header_line - 1], likely.delimiter)
         raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}")
     return min(layouts, key=lambda one: (len(one.names) == 1, one.header_line), default=None)
 
@@ -71,15 +74,33 @@ def looks_like_table(head: str) -> bool:
 def csv_rows(
     chunks: Iterable[str], layout: CsvLayout, shapes: Shapes, report: DataReport, place: str
 ) -> Iterator[Row]:
-    names = layout.names
-    if twice := sorted(name for name in shapes.columns if names.count(name) > 1):
-        raise UserError(f"{place}: the header has column {twice[0]} twice; rename one")
     lines = split_lines(chunks, place)
     for number, line in enumerate(islice(lines, layout.header_line - 1), 1):
         if line.strip(layout.delimiter + " \n") and not _SEP_LINE.match(line):
             report.skip("a line above the header", f"{place}, line {number}")
     next(lines)
-    for origin, cells in _parsed(lines, layout, place):
+    yield from named_rows(_parsed(lines, layout, place), layout.names, shapes, report, place)
+
+
+def header_among(rows: list[list[str]]) -> int:
+    """Returns the index of the first row that is as wide as most. Those above it are titles."""
+    widths = [_width(row) for row in rows]
+    counts = Counter(filter(None, widths))
+    usual = max(counts, key=lambda width: (counts[width], width), default=0)
+    return next(index for index, width in enumerate(widths) if width >= usual)
+
+
+def named_rows(
+    rows: Iterable[tuple[str, list[str] | None]],
+    names: list[str],
+    shapes: Shapes,
+    report: DataReport,
+    place: str,
+) -> Iterator[Row]:
+    """Gives the cells of each row the names of the header."""
+    if twice := sorted(name for name in shapes.columns if names.count(name) > 1):
+        raise UserError(f"{place}: the header has column {twice[0]} twice; rename one")
+    for origin, cells in rows:
         if cells is None:
             yield origin, RowError(_QUOTE_ADVICE)
         elif not any(map(str.strip, cells)):
@@ -131,13 +152,38 @@ def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLa
     above."""
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
-        names = [column_name(cell) for cell in _cells(line, delimiter)]
-        while names and not names[-1]:
-            names.pop()
+        names = _names(line, delimiter)
         if (len(names) > width_above or len(names) == width_above == 1) and shapes.matching(names):
-            has_quoting = delimiter != "\t" or not _has_literal_quotes(lines[index:])
-            yield CsvLayout(delimiter, index + 1, names, has_quoting, delimiter + " " in line)
+            yield _layout(lines, index, delimiter)
         width_above = max(width_above, len(names)) if names and line[0] != "#" else 0
+
+
+def _likeliest_layout(lines: list[str], delimiters: str) -> CsvLayout:
+    """Without known names, takes the delimiter that cuts most rows as it cuts the header."""
+    found = []
+    for delimiter in delimiters:
+        plain = ("" if line.startswith("# ") else line for line in lines)
+        reader = csv.reader(plain, delimiter=delimiter, skipinitialspace=delimiter != " ")
+        ends, rows = zip(*((reader.line_num, row) for row in islice(reader, 100)), strict=True)
+        index = header_among(list(rows))
+        num_equal = sum(len(row) == len(rows[index]) > 1 for row in rows)
+        found.append((num_equal, _layout(lines, (0, *ends)[index], delimiter)))
+    return max(found, key=lambda each: each[0])[1]
+
+
+def _layout(lines: list[str], index: int, delimiter: str) -> CsvLayout:
+    has_quoting = delimiter != "\t" or not (lines[index] and _has_literal_quotes(lines[index:]))
+    names, has_padding = _names(lines[index], delimiter), delimiter + " " in lines[index]
+    return CsvLayout(delimiter, index + 1, names, has_quoting, has_padding)
+
+
+def _names(line: str, delimiter: str) -> list[str]:
+    names = [column_name(cell) for cell in _cells(line, delimiter)]
+    return names[: _width(names)]
+
+
+def _width(cells: list[str]) -> int:
+    return max((number for number, cell in enumerate(cells, 1) if cell.strip()), default=0)
 
 
 def _cells(line: str, delimiter: str) -> list[str]:

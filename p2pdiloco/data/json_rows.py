@@ -108,7 +108,7 @@ class JsonRows:
             if number > KEYS_MAX:
                 raise RowError(f"an object has more than {KEYS_MAX:,} keys; put rows in an array")
         if not is_wrapper or self._has_shape(fields):
-            yield fields
+            yield from self._unwrap(fields)
         else:
             self._note_beside(list(fields))
 
@@ -135,7 +135,8 @@ class JsonRows:
     def _holds_rows(self, key: str, items: list[JsonValue]) -> bool:
         if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
             return False
-        return key in ("data", "texts", *_SPLITS) or self._has_shape(items[0])
+        is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
+        return is_table or key in ("data", "texts", *_SPLITS) or self._has_shape(items[0])
 
     def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
         for number, item in enumerate(items, 1):

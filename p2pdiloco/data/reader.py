@@ -24,6 +24,7 @@ from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.rows import RowConverter, Shapes
+from p2pdiloco.data.sheets import sheets
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
 from p2pdiloco.data.unpacking import UnpackedSize, metered
 from p2pdiloco.errors import UserError
@@ -119,15 +120,16 @@ class FileReader(ABC, Generic[R]):
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[R]: ...
 
     def _file(self, file: IO[bytes], place: str, size: int, is_named: bool) -> Iterator[R]:
-        end = self._bytes_done + size
+        end, unpacked = self._bytes_done + size, UnpackedSize(place, size)
 
         def advance(num_bytes: int) -> None:
+            unpacked.note_read(num_bytes)
             self._bytes_done = min(end, self._bytes_done + num_bytes)
             if self._progress:
                 self._progress(self._bytes_done, self._bytes_total)
 
-        stream = metered(file, place, advance, can_seek=True)
-        records = self._content(stream, place, UnpackedSize(place, size), ())
+        stream = metered(file, place, lambda content: advance(len(content)), can_seek=True)
+        records = self._content(stream, place, unpacked, ())
         yield from records if is_named else self._found(records, place)
         advance(size)
 
@@ -159,21 +161,30 @@ class FileReader(ABC, Generic[R]):
             yield from self._text(stream, place, packing)
         elif kind in unpacking.COMPRESSIONS:
             with unpacking.decompressed(stream, kind) as inner:
-                unpacked = metered(inner, place, size.add)
+                unpacked = metered(inner, place, size.add_content)
                 yield from self._content(unpacked, place, size, (*layers, kind))
         elif kind in ("zip", "tar"):
-            for name, content in unpacking.members(stream, kind, place, size, self._data.split):
-                member = f"{place}/{shown(name)}"
-                if isinstance(content, str):
-                    self._report.skip(content, member)
-                    continue
-                with content:  # `members` has counted its size already.
-                    unpacked = metered(content, member, lambda _num_bytes: None)
-                    records = self._content(unpacked, member, size, (*layers, kind))
-                    yield from self._found(records, member)
+            with unpacking.seekable(stream) as file:
+                if kind == "zip" and unpacking.is_workbook(file, size):
+                    for sheet, rows in sheets(file, self._shapes, self._report, place, size):
+                        yield from self._from_rows(rows, sheet, f"Excel{packing}")
+                else:
+                    yield from self._archive(file, place, size, (*layers, kind))
         else:
             rows = arrow_rows(stream, self._shapes, place, size)
             yield from self._from_rows(rows, place, kind + packing)
+
+    def _archive(
+        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+    ) -> Iterator[R]:
+        for name, content in unpacking.members(file, layers[-1], place, size, self._data.split):
+            member = f"{place}/{shown(name)}"
+            if isinstance(content, str):
+                self._report.skip(content, member)
+                continue
+            with content:
+                unpacked = metered(content, member, size.add_content)
+                yield from self._found(self._content(unpacked, member, size, layers), member)
 
     def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[R]:
         decoder = TextDecoder(place, self._data.encoding, self._report)

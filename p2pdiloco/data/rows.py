@@ -1,5 +1,6 @@
 """Turns a row into a document or a conversation, by its columns."""
 
+import json
 import re
 from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache
@@ -30,12 +31,15 @@ BAD_ROWS_MAX = 1000
 EMPTY_TEXT = "the text is empty"
 
 _MESSAGES = ("messages", "conversations", "conversation", "contents")
-_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
-_COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
+PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
+COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
 _CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
 _REJECTED = (
     *(name.replace("chosen", "rejected") for name in _CHOSEN[:-1]),
     "non_preferred_output",
+)
+CLASS_NAME = re.compile(
+    r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
 )
 _OF_A_PAIR = re.compile("chosen|rejected|preferred")
 _PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
@@ -44,22 +48,26 @@ _PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 class Shapes:
     """The sets of columns that make a row, in order of preference. The spec's replace the usual."""
 
+    takes_any = False
+    """Whether tables of unknown columns are parsed too."""
+
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
+        self.system, prompt = data.system, data.prompt_column
         named = [
             (data.messages_column,),
-            (data.prompt_column, data.completion_column),
+            (*(prompt if isinstance(prompt, tuple) else [prompt]), data.completion_column),
             (None if self.text == "text" else self.text,),
         ]
         self.named = [tuple(column_name(n) for n in names if n) for names in named if all(names)]
         self._shapes = self.named or [
-            *((prompt, chosen) for prompt in (*_MESSAGES, *_PROMPTS) for chosen in _CHOSEN),
+            *((prompt, chosen) for prompt in (*_MESSAGES, *PROMPTS) for chosen in _CHOSEN),
             *((name,) for name in (*_CHOSEN, *_MESSAGES)),
-            *((prompt, completion) for prompt in _PROMPTS for completion in _COMPLETIONS),
+            *((prompt, completion) for prompt in PROMPTS for completion in COMPLETIONS),
             ("text",),
         ]
-        usual = {*_PROMPTS, *_COMPLETIONS, *_REJECTED, *CONTEXTS, *SYSTEMS, *TOOLS}
+        usual = {*PROMPTS, *COMPLETIONS, *_REJECTED, *CONTEXTS, *SYSTEMS, *TOOLS}
         self.columns = usual.union(
             *self._shapes, ["text", "choices", "options", "history", "label", "chat_messages"]
         )
@@ -67,7 +75,8 @@ class Shapes:
         self._matching = lru_cache(8)(self._shapes_among)
 
     def reads(self, name: str) -> bool:
-        return column_name(name) in self.columns or could_matter(column_name(name))
+        name = column_name(name)
+        return self.takes_any or name in self.columns or could_matter(name)
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         return self._matching(tuple(names))
@@ -93,7 +102,8 @@ class Shapes:
             )
         return (
             f"the columns ({got}) are not recognized; name the right ones in data.text_column, "
-            "data.messages_column, or data.prompt_column and data.completion_column"
+            "data.messages_column, or data.prompt_column and data.completion_column (as options: "
+            "--text-column, --prompt-column, --completion-column)"
         )
 
     def _shapes_among(self, names: tuple[str, ...]) -> list[tuple[str, ...]]:
@@ -148,7 +158,7 @@ class RowConverter:
         is_text = may_be_text and not holds_messages(cells[shape[0]])
         used = shape if is_text else (*shape, *self._extras(cells, shape))
         others = {name: value for name, value in cells.items() if name not in used}
-        marks = self._marks(others, is_text=is_text)
+        marks = self._marks(others, is_classified=is_text or bool(CLASS_NAME.fullmatch(shape[-1])))
         self._describe(cells, used, marks)
         if against := [name for name, is_learnt in marks.items() if not is_learnt]:
             what = "its answer as undesirable" if against[0] in VERDICTS else "it not to be learnt"
@@ -166,7 +176,11 @@ class RowConverter:
             warnings = [*unused_beside_text(others, record.text, is_named=bool(self._shapes.named))]
         else:
             content = {name: cells[name] for name in used}
-            record, warnings = read_conversation(content, shape, origin, is_pair=is_pair)
+            if self._shapes.named and shape[1:]:
+                content, shape = content | _as_exchange(cells, shape), (shape[0], shape[-1])
+                content = {n: v for n, v in content.items() if n in shape or n not in CONTEXTS}
+            system = self._shapes.system
+            record, warnings = read_conversation(content, shape, origin, system, is_pair=is_pair)
             warnings += _unused_columns(others, record)
         if is_pair:
             warnings.append(f"of preference pairs, only the answer in column {shape[-1]} is learnt")
@@ -174,12 +188,12 @@ class RowConverter:
             self._report.warn(warning, origin)
         return record
 
-    def _marks(self, cells: Cells, *, is_text: bool) -> dict[str, bool]:
+    def _marks(self, cells: Cells, *, is_classified: bool) -> dict[str, bool]:
         """Returns a row's flags. Once a file has shown a label such as 2, its 0 and 1 are classes
         too."""
         label = cells.get("label")
         self._has_classes |= str(label).isdecimal() and truth(label) is None
-        if is_text or (self._has_classes and str(label).isdecimal()):
+        if is_classified or (self._has_classes and str(label).isdecimal()):
             cells = {name: value for name, value in cells.items() if name != "label"}
         return read_marks(cells)
 
@@ -221,6 +235,22 @@ class RowConverter:
         if unused := shown(", ".join(name for name in cells if name not in used)[:200]):
             columns += f" (not used: {unused})"
         self._report.note_read(f"{self._how}, {columns}", self._place)
+
+
+def _as_exchange(cells: Cells, shape: tuple[str, ...]) -> Cells:
+    """Returns the first and last of the named columns. The first takes in any other inputs, each
+    after its name. A list or object, such as several labels, is written as JSON."""
+
+    def plain(value: JsonValue) -> JsonValue:
+        is_nested = isinstance(value, list | dict) and not holds_messages(value)
+        return json.dumps(value, ensure_ascii=False) if is_nested and value else value
+
+    *inputs, answer = shape
+    prompt = plain(cells[inputs[0]])
+    if inputs[1:]:
+        texts = {name: as_text(plain(cells[name]), f"column {name}") for name in inputs}
+        prompt = "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
+    return {inputs[0]: prompt, answer: plain(cells[answer])}
 
 
 def _fits(shape: tuple[str, ...], cells: Cells) -> bool:

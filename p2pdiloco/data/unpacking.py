@@ -12,7 +12,7 @@ import zipfile
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
 
@@ -33,6 +33,9 @@ LAYERS_MAX = 4
 MEMBER_BYTES = 2048
 """The size added for each file of an archive, so that their number is bounded too."""
 
+LINE_BYTES = 64
+"""Text counts as at least this much for each line, since a short line takes as long to parse."""
+
 COMPRESSIONS = ("gzip", "bzip2", "xz", "zstd")
 _FORMATS = {
     "gzip": rb"\x1f\x8b",
@@ -44,7 +47,7 @@ _FORMATS = {
     "Parquet": rb"PAR1[\x00-\x09\x0e-\x1f]",
     "Arrow": rb"ARROW1\x00|\xff\xff\xff\xff...\x00",
 }
-_OFFICE = "an office document or e-book (such as xlsx or docx); export it as CSV or text"
+_OFFICE = "an office document or e-book (such as xls, ods or docx); save it as xlsx, CSV or text"
 _UNSUPPORTED = {
     "a PDF file; extract its text first, for example with pdftotext": rb"%PDF-\d",
     _OFFICE: rb"\xd0\xcf\x11\xe0|\{\\rtf1",
@@ -64,12 +67,28 @@ class UnpackedSize:
     """Counts what one file unpacks to, and refuses a decompression bomb."""
 
     def __init__(self, place: str, packed_bytes: int) -> None:
-        self._place, self._num_bytes = place, 0
-        self._bytes_max = max(UNPACKED_BYTES_FREE, UNPACKED_RATIO_MAX * packed_bytes)
+        self._place, self._packed_bytes = place, packed_bytes
+        self._num_read = self._num_unpacked = self._num_declared = 0
+
+    def note_read(self, num_bytes: int) -> None:
+        self._num_read = min(self._packed_bytes, self._num_read + num_bytes)
 
     def add(self, num_bytes: int) -> None:
-        self._num_bytes += num_bytes
-        if self._num_bytes > self._bytes_max:
+        """Counts unpacked bytes against those read so far, which no padding at the end raises."""
+        self._num_unpacked += num_bytes
+        self._require_ratio(self._num_unpacked, self._num_read)
+
+    def add_content(self, content: bytes) -> None:
+        num_lines = max(content.count(b"\n"), content.count(b"\r"))
+        self.add(max(len(content), LINE_BYTES * num_lines))
+
+    def declare(self, num_bytes: int) -> None:
+        """Counts a size that an index announces, before any of it is read."""
+        self._num_declared += num_bytes
+        self._require_ratio(self._num_declared, self._packed_bytes)
+
+    def _require_ratio(self, unpacked: int, packed: int) -> None:
+        if unpacked > max(UNPACKED_BYTES_FREE, UNPACKED_RATIO_MAX * packed):
             raise UserError(
                 f"{self._place}: unpacks to more than {UNPACKED_RATIO_MAX} times its size; "
                 "if that is intended, unpack it yourself"
@@ -87,7 +106,7 @@ def binary_format(head: bytes, place: str) -> str | None:
 
 
 def metered(
-    stream: IO[bytes], place: str, count: Callable[[int], None], can_seek: bool = False
+    stream: IO[bytes], place: str, count: Callable[[bytes], None], can_seek: bool = False
 ) -> io.BufferedReader:
     """Wraps a stream so that it can be peeked at, counts its bytes and raises only UserError."""
     return io.BufferedReader(_Metered(stream, place, count, can_seek), CHUNK_BYTES)
@@ -113,17 +132,26 @@ def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
         yield copy
 
 
+def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
+    """Whether a zip archive is an Excel workbook. If so, its size is checked."""
+    with suppress(*_DAMAGE, ValueError, NotImplementedError), zipfile.ZipFile(file) as archive:
+        entries = archive.infolist()
+        if "xl/workbook.xml" in archive.namelist() and all(map(_is_bounded, entries)):
+            for entry in entries:
+                size.declare(MEMBER_BYTES + entry.file_size)
+            return True
+    return False
+
+
 def members(
-    stream: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
+    file: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
 ) -> Iterator[Member]:
     """Yields the files of an archive in the order of their names. No name becomes a path."""
     try:
-        with seekable(stream) as file:
-            yield from (
-                _zip_members(file, place, size, split)
-                if kind == "zip"
-                else _tar_members(file, size, split)
-            )
+        if kind == "zip":
+            yield from _zip_members(file, place, size, split)
+        else:
+            yield from _tar_members(file, size, split)
     except (*_DAMAGE, ValueError, NotImplementedError) as error:
         raise damaged(place, error) from error
 
@@ -143,22 +171,26 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
             raise NotDataError(place, _OFFICE)
         if any(entry.flag_bits & 1 for entry in entries):
             raise NotDataError(place, "an encrypted archive; unpack it first")
-        if any(e.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for e in entries):
-            # For the other methods, zipfile does not bound what one read unpacks.
+        if not all(map(_is_bounded, entries)):
             raise NotDataError(place, "a zip archive with an unusual method; unpack it first")
         if any(name.endswith("/data.pkl") for name in names):
             raise NotDataError(place, "a PyTorch file, not text")
-        size.add(sum(MEMBER_BYTES + entry.file_size for entry in entries))
+        size.declare(sum(MEMBER_BYTES + entry.file_size for entry in entries))
         causes = _excluded(names, split)
         for entry in sorted(entries, key=lambda entry: entry.filename):
             link = "a link or device in an archive" if entry.external_attr >> 28 == 0xA else None
             yield entry.filename, causes.get(entry.filename) or link or archive.open(entry)
 
 
+def _is_bounded(entry: zipfile.ZipInfo) -> bool:
+    """For the other methods, zipfile does not bound what one read unpacks."""
+    return entry.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+
+
 def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Member]:
     with tarfile.open(fileobj=file, mode="r:") as archive:
         for entry in archive:
-            size.add(MEMBER_BYTES + max(0, entry.size))
+            size.declare(MEMBER_BYTES + max(0, entry.size))
         file.seek(archive.offset)
         if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise tarfile.ReadError("the end of the archive is missing")
@@ -192,7 +224,7 @@ def _excluded(names: list[str], split: str) -> dict[str, str]:
 
 class _Metered(io.RawIOBase):
     def __init__(
-        self, stream: IO[bytes], place: str, count: Callable[[int], None], can_seek: bool
+        self, stream: IO[bytes], place: str, count: Callable[[bytes], None], can_seek: bool
     ) -> None:
         self._stream, self._place, self._count, self._can_seek = stream, place, count, can_seek
 
@@ -210,6 +242,6 @@ class _Metered(io.RawIOBase):
             content = self._stream.read(min(len(buffer), CHUNK_BYTES))
         except _DAMAGE as error:
             raise damaged(self._place, error) from error
-        self._count(len(content))
+        self._count(content)
         buffer[: len(content)] = content
         return len(content)

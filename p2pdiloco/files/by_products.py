@@ -11,6 +11,7 @@ from p2pdiloco.files.exclusions import TABLE_ENDINGS
 MODEL = "a model's file or folder; name a file itself to train on it"
 LOG = "a log or a trainer's output; name it to train on it"
 TEST = "named like test data; name it to train on it, or hold it out with --eval-data"
+WORKBOOK = "a workbook among other data, which may be its export; name it to train on it"
 
 _MARKS_A_MODEL = re.compile(
     r".*\.(safetensors|gguf)|(pytorch|adapter)_model.*\.bin|modelfile|training_args\.bin"
@@ -37,8 +38,8 @@ def by_products(
     files: Sequence[PurePath], names_in: Callable[[PurePath], Iterable[str]], split: str
 ) -> dict[PurePath, tuple[str, PurePath]]:
     """Returns the files to leave out, each with the cause and with its folder or itself, whichever
-    has the telling name. The folders that all files share do not count, and logs and test splits
-    are data if there is no other."""
+    has the telling name. The folders that all files share do not count, and logs, test splits and
+    workbooks are data if there is no other."""
     levels = zip(*(file.parts[:-1] for file in files), strict=False)
     depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
     below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
@@ -59,8 +60,12 @@ def by_products(
         inner = "/".join(file.parts[len(place.parts) - 1 :]).lower()
         return is_split and is_for_evaluation(place.name) and not _TRAINING.search(inner)
 
+    def is_workbook(place: PurePath, file: PurePath) -> bool:
+        return place == file and file.suffix.lower() in (".xlsx", ".xlsm")
+
     found: dict[PurePath, tuple[str, PurePath]] = {}
-    for cause, tells in ((MODEL, is_model), (LOG, is_log), (TEST, is_test)):
+    kinds = {MODEL: is_model, LOG: is_log, TEST: is_test, WORKBOOK: is_workbook}
+    for cause, tells in kinds.items():
         places = ((f, p) for f in files if f not in found for p in below[f] if tells(p, f))
         more = {file: (cause, place) for file, place in places}
         others = (f for f in files if not (f in found or f in more or f.suffix.lower() in _NO_DATA))

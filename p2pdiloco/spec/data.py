@@ -21,6 +21,7 @@ IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment"
 TEXT_KEYS = (
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
     *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens", "eval_paths"),
+    "system",
 )
 """The keys of [data] that it does not read."""
 
@@ -58,10 +59,13 @@ class DataSpec(Section):
     """The column of a table that holds documents."""
     messages_column: str | None = added(None)
     """The column that holds conversations, where its name is not a usual one."""
-    prompt_column: str | None = added(None)
-    """With completion_column: the columns of question and answer, where they are not recognized."""
+    prompt_column: str | tuple[str, ...] | None = added(None)
+    """With completion_column: the columns of question and answer, where they are not recognized.
+    Of a list of columns, each becomes a line `name: value` of the question."""
     completion_column: str | None = added(None)
-    """The column of answers, with prompt_column."""
+    """The column of answers or labels, with prompt_column."""
+    system: str | None = added(None)
+    """The system message of every conversation that has none of its own."""
     encoding: str | None = added(None)
     """The encoding of files that are not UTF-8 and have no byte order mark, such as "cp1252"."""
     tokenizer: str = "bytes"
@@ -98,7 +102,7 @@ class DataSpec(Section):
                 'eval_paths cannot be combined with source = "own", where each member holds out a '
                 "part of its own data; remove the key"
             )
-        if (self.prompt_column is None) != (self.completion_column is None):
+        if (self.prompt_column in (None, ())) != (self.completion_column is None):
             raise ValueError("prompt_column and completion_column belong together: set both")
         if len(set(self.classes)) < len(self.classes) or len(self.classes) == 1:
             raise ValueError("classes must name two or more classes, each once")

@@ -363,6 +363,8 @@ class RunSpec(Section):
             version = STEERING_PROTOCOL_VERSION
         if self.security.by_invite:
             version = INVITES_PROTOCOL_VERSION
+        if self.data.system is not None or isinstance(self.data.prompt_column, tuple):
+            version = RULES_PROTOCOL_VERSIONS["0.5"]
         version = max(version, self.rounds_protocol_version)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)

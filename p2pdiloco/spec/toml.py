@@ -5,6 +5,7 @@ import json
 import re
 import tomllib
 from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, get_args
 
@@ -79,7 +80,33 @@ def read_spec_file(path: Path) -> RunSpec:
 
 def parse_spec(text: str, source: str) -> RunSpec:
     """Parses a draft in TOML; `source` names it in errors."""
-    values = _parse_toml(text, source)
+    return _draft_of(_parse_toml(text, source), source, text)
+
+
+def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
+    """Returns the draft as if its file had each `table.key`, or lacked those that are None."""
+    values = _given_values(draft)
+    for key, value in keys.items():
+        table, (*path, name) = values, key.split(".")
+        for part in path:
+            if not isinstance(table := table.setdefault(part, {}), dict):
+                raise UserError(f"{source}: {key}: unknown key; {part} is no table")
+        table[name] = value
+        if value is None:
+            del table[name]
+    return _draft_of(values, source, "")
+
+
+def _given_values(section: BaseModel) -> dict[str, Any]:
+    """Unlike `model_dump`, it keeps a key that is set to its default, which overrides a recipe."""
+    return {
+        key: _given_values(value) if isinstance(value, BaseModel) else deepcopy(value)
+        for key, value in section
+        if key in section.model_fields_set and value is not None
+    }
+
+
+def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     _check_paths(values, source, text)
     if isinstance(data := values.get("data"), dict):
         _complete_data(data)
