@@ -29,6 +29,7 @@ from p2pdiloco_daemon.cli.ports import (
     port_number,
     require_free,
 )
+from p2pdiloco_daemon.cli.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import (
@@ -153,7 +154,9 @@ def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
     """Returns the file's draft and its owner, and sets `arguments.dir`. Nothing is written."""
     draft = read_spec_file(arguments.file)
     owner = read_owner(arguments.file)
-    arguments.dir = arguments.dir or first_peer_directory(draft.name, owner.public_key)
+    first = arguments.dir or first_peer_directory(draft.name, owner.public_key)
+    directory, changes = directory_for(draft, owner, first)
+    arguments.dir = first if changes else directory  # a service must not start a run unasked
     return draft, owner
 
 
@@ -167,7 +170,7 @@ def opened_run(
     if not is_in_use(directory):  # else the lock tells more than a port that is taken
         _settle_options(arguments)
     with lock_after_commands(directory):
-        started = read_signed_spec(directory)
+        started, written = read_signed_spec(directory), draft
         draft = _waiting_for(arguments.wait_for, draft, started.spec if started else None)
         draft = resolve_draft(draft, started.spec if started else None)
         if started:
@@ -180,6 +183,8 @@ def opened_run(
             signed = prepare_run(draft, owner, directory, base, _show, forkserver)
         _show_code(signed.spec, base)
         with logging_store_errors():
+            if not started:
+                note_given_keys(written, directory)
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         remember_options(directory, bootstrap_words(arguments))
         yield _options(arguments, owner, signed, directory)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+from collections.abc import Collection
 from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
@@ -16,15 +17,16 @@ SURVEY_S = 180
 """For the imports on a busy machine, a tokenizer from the hub and the start of a dataset."""
 
 
-def fitted(draft: RunSpec, base: Path) -> tuple[RunSpec, list[str]]:
-    """Returns the draft and notes on what was changed. What cannot be read is left to `check`."""
+def fitted(draft: RunSpec, base: Path, fixed: Collection[str] = ()) -> tuple[RunSpec, list[str]]:
+    """Returns the draft and notes on what was changed, which no key in `fixed` is. What cannot be
+    read is left to `check`."""
     checkpoint, data = draft.model.checkpoint, draft.data
     has_text = draft.traits.has_sequences and (data.paths or data.dataset)
-    if not (checkpoint and has_text and _has_config(checkpoint, base)):
+    if not (checkpoint and has_text and has_config(checkpoint, base)):
         return draft, []
     try:
         base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
-        found = _survey(SurveyRequest(draft=draft, base=base))
+        found = _survey(SurveyRequest(draft=draft, base=base, fixed=list(fixed)))
     except (UserError, ChildFailed, OSError) as error:
         if import_failure(error):
             raise
@@ -33,10 +35,10 @@ def fitted(draft: RunSpec, base: Path) -> tuple[RunSpec, list[str]]:
     if (adapter := draft.adapter) and found.targets:
         adapter = adapter.model_copy(update={"targets": found.targets})
     changes = {"data": data, "adapter": adapter, "end": EndSpec(epochs=found.epochs)}
-    return draft.model_copy(update=changes), found.notes
+    return draft.model_copy(update=changes | {"task": found.task}), found.notes
 
 
-def _has_config(checkpoint: str, base: Path) -> bool:
+def has_config(checkpoint: str, base: Path) -> bool:
     """The draft's making has fetched it, or has warned that it could not."""
     from huggingface_hub import try_to_load_from_cache  # imported late: most commands do without
 

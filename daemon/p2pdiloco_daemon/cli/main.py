@@ -135,7 +135,11 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         from p2pdiloco_daemon.cli.invite_argument import with_whole_invite
 
         words = with_whole_invite(words)
-    return parser.parse_args(words)
+    arguments, unknown = parser.parse_known_args(words)
+    if unknown:
+        advice = "; --set KEY=VALUE sets any key of the run's file" * hasattr(arguments, "set")
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
+    return arguments
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:

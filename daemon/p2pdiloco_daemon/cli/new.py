@@ -4,12 +4,14 @@ import argparse
 import os
 import re
 import shlex
-from contextlib import ExitStack
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack, suppress
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, new_model
 from p2pdiloco.registry import DATA_TASKS
@@ -23,6 +25,7 @@ from p2pdiloco.spec import (
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli.columns import settled_columns
 from p2pdiloco_daemon.cli.drafts import (
     data_of,
     eval_paths_of,
@@ -32,9 +35,18 @@ from p2pdiloco_daemon.cli.drafts import (
     vision_draft,
 )
 from p2pdiloco_daemon.cli.earlier import find_start
-from p2pdiloco_daemon.cli.fitting import fitted
+from p2pdiloco_daemon.cli.fitting import fitted, has_config
 from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.cli.settings import (
+    COLUMN_KEYS,
+    add_setting_options,
+    settings_in,
+    with_settings,
+)
 from p2pdiloco_daemon.first_peer.run_file import owner_key_path
+
+SET_BY_OPTIONS = "# Set by options: "
+"""Begins the line of a spec file by which `train` tells an option that is dropped from an edit."""
 
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "
@@ -127,13 +139,22 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
     )
     _add_rl_options(parser)
     _add_end_options(parser)
+    add_setting_options(parser)
 
 
 def _add_abbreviations(parser: argparse.ArgumentParser) -> None:
-    # This abbreviated --adapter before there was --all.
-    parser.add_argument(
-        "--a", dest="adapter", type=str.lower, choices=("lora", "none"), help=argparse.SUPPRESS
-    )
+    """Keeps the abbreviations that later options have made ambiguous."""
+
+    def keep(flags: str, dest: str, **how: Any) -> None:
+        parser.add_argument(*flags.split(), dest=dest, help=argparse.SUPPRESS, **how)
+
+    keep("--a", "adapter", type=str.lower, choices=("lora", "none"))
+    keep("--al", "all", action="store_true")
+    keep("--c --co", "code")
+    keep("--d --da --dat", "data", nargs="+", action="extend")
+    keep("--ma --max --max-", "max_tokens", type=token_count)
+    keep("--pro --prom --promp --prompt", "prompts")
+    keep("--t", "task", choices=(*DATA_TASKS, "rl"))
 
 
 def _add_rl_options(parser: argparse._ActionsContainer) -> None:
@@ -167,12 +188,18 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few chats; none for rl "
         "and --own-data)",
     )
+    end.add_argument(
+        *("--num-train-epochs", "--num_train_epochs"),
+        dest="epochs",
+        type=positive_number_of("epochs"),
+        help=argparse.SUPPRESS,
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
     path: Path = arguments.file
     draft, notes = described_draft(arguments)
-    write_draft(path, draft, all_keys=arguments.all)
+    write_draft(path, draft, settings_in(arguments), all_keys=arguments.all)
     for note in notes:
         print(note)
     print(f"{path}: the run's description; read and edit it")
@@ -184,15 +211,20 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
+def described_draft(
+    arguments: argparse.Namespace, *, insists: bool = False
+) -> tuple[RunSpec, list[str]]:
     """Returns the draft for `arguments.file` that the options of `add_draft_options` describe,
-    and notes on what was chosen for the owner."""
+    and notes on what was chosen for the owner. If it `insists`, unclear columns are asked for."""
     if arguments.epochs and arguments.own_data:
         raise UserError(
             "--epochs cannot be counted with --own-data, because the size of the members' data is "
             "unknown; use --end-tokens"
         )
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
+    settings = settings_in(arguments)
+    if arguments.model and any(key.startswith("adapter.") for key in settings):
+        arguments.adapter = arguments.adapter or "lora"
     start = find_start(arguments)
     draft = start.applied_to((_rl_draft if is_rl else _draft)(start.arguments))
     if arguments.max_tokens:
@@ -200,27 +232,51 @@ def described_draft(arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
     if arguments.eval_data:
         draft = _with_eval_data(draft, arguments.eval_data, arguments.file.parent)
     end, notes = EndSpec(tokens=arguments.end_tokens, epochs=arguments.epochs), start.notes
+    others = {key: value for key, value in settings.items() if key not in COLUMN_KEYS}
+    draft = with_settings(draft.model_copy(update={"end": end}), others)
+    end = draft.end
+    if not (draft.traits.has_sequences or arguments.task):
+        notes.append(
+            "the task is taken to be vision, which classifies images; --task chooses another"
+        )
     if not os.path.lexists(arguments.file):  # `train` also asks what an existing file should say
-        draft, chosen = fitted(draft, arguments.file.parent)
-        notes += chosen
-    if arguments.model and not is_rl and end == EndSpec():
+        draft, columns = _with_columns(draft, arguments.file.parent, settings, insists)
+        draft, chosen = fitted(draft, arguments.file.parent, settings)
+        notes += columns + chosen
+    if "inner.learning_rate" in settings and with_defaults(draft).inner.optimizer == "muon":
+        notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
+    if arguments.model and not is_rl and not (end.tokens or end.epochs):
         epochs = draft.end.epochs or FINE_TUNING_EPOCHS
-        end = end if arguments.own_data else EndSpec(epochs=epochs)
+        end = end if arguments.own_data else end.model_copy(update={"epochs": float(epochs)})
         why = ", so that its few chats are learnt by heart" * (epochs > FINE_TUNING_EPOCHS)
         notes.append(_DEFAULT_END.format(f"{epochs:g} epochs{why}") if end.epochs else _NO_END)
     if draft.data.dataset:
         notes.append(
             f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"
         )
-    if draft.task and not arguments.task:
-        notes.append(
-            "the task is taken to be vision, which classifies images; --task chooses another"
-        )
     return draft.model_copy(update={"end": end}), notes
 
 
+def _with_columns(
+    draft: RunSpec, base: Path, settings: Mapping[str, Any], insists: bool
+) -> tuple[RunSpec, list[str]]:
+    keys = {key.removeprefix("data."): settings[key] for key in COLUMN_KEYS if key in settings}
+    notes: list[str] = []
+    checkpoint = draft.model.checkpoint  # `new` does not wait for a hub that it cannot reach
+    has_dataset = draft.data.dataset and (insists or (checkpoint and has_config(checkpoint, base)))
+    has_table = draft.traits.has_sequences and (draft.data.paths or has_dataset)
+    if has_table and (keys or not draft.task or draft.traits.imitates_answers):
+        with suppress(OSError):  # `write_draft` reports it
+            base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
+        keys, notes = settled_columns(draft.data, base, keys, insists=insists)
+    chosen = {f"data.{key}": value for key, value in keys.items()}
+    if "prompt_column" in keys and not (checkpoint or draft.data.chat_template):
+        chosen["task"] = draft.task or "text"
+    return with_settings(draft, chosen), notes
+
+
 def _draft(arguments: argparse.Namespace) -> RunSpec:
-    name, base = _name_from(arguments.file), arguments.file.parent
+    name, base = name_from(arguments.file), arguments.file.parent
     model, preset, task = arguments.model, arguments.preset, arguments.task
     data = data_of(arguments.data, base, is_own=arguments.own_data)
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
@@ -276,17 +332,22 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
         raise UserError("an rl run learns from its own rollouts; name its tasks with --prompts")
     if arguments.epochs:
         raise UserError("--epochs cannot be counted in an rl run; use --end-tokens")
-    name, base = _name_from(arguments.file), arguments.file.parent
+    name, base = name_from(arguments.file), arguments.file.parent
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
     return rl_draft(name, arguments.model, adapter, arguments.code, arguments.prompts, base)
 
 
-def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
+def write_draft(
+    path: Path, draft: RunSpec, options: Collection[str] = (), *, all_keys: bool = False
+) -> None:
     """Writes spec and key; refuses to overwrite either, and leaves neither if one fails."""
     if not path.name:
         raise UserError(f"{path} is a directory; name a file, for example {path / 'run.toml'}")
     if path.suffix == ".key":
         raise UserError(f"{path}: .key is the ending of the owner's key; name the spec run.toml")
+    text = draft_text(draft, all_keys=all_keys)
+    if options:
+        text = text.replace("\n\n", f"\n{SET_BY_OPTIONS}{' '.join(options)}\n\n", 1)
     try:
         for existing in (path, owner_key_path(path)):
             if existing.exists():
@@ -297,7 +358,7 @@ def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
         with ExitStack() as undo:
             path.touch(exist_ok=False)
             undo.callback(path.unlink)
-            path.write_text(draft_text(draft, all_keys=all_keys), encoding="utf-8")
+            path.write_text(text, encoding="utf-8")
             Identity.load_or_create(owner_key_path(path))
             undo.pop_all()
     except (OSError, UserError) as error:
@@ -311,7 +372,7 @@ def write_draft(path: Path, draft: RunSpec, *, all_keys: bool = False) -> None:
         ) from error
 
 
-def _name_from(path: Path) -> str:
+def name_from(path: Path) -> str:
     """Derives a run name from the file's: lower case, dashes for everything else."""
     name = re.sub(r"[^a-z0-9]+", "-", path.stem.lower()).strip("-")
     return name[:63] or "run"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.invite import invite_name
@@ -22,6 +23,7 @@ from p2pdiloco_daemon.cli.new import add_draft_options
 from p2pdiloco_daemon.cli.node_place import reserve_for_owner
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
+from p2pdiloco_daemon.cli.tries import directory_for, owner_of
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
@@ -41,7 +43,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Does the owner's whole job: writes a run's description and key as `new` "
         "does, checks and serves the run as `bootstrap` does, prints the invites, trains here as "
         "`join` does, and at the end shows what was learnt and exports the model. Typed again "
-        "after Ctrl-C or a crash, it goes on. Exit status 0 means that the model is written.",
+        "after Ctrl-C or a crash, it goes on. Other options, or an edited or copied FILE, start a "
+        "new run. Exit status 0 means that the model is written.",
         allow_abbrev=False,
     )
     parser.add_argument(
@@ -89,9 +92,16 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     _require_own_names(arguments.invite)
     arguments.file = spec_file_for(arguments)
-    draft, owner = bootstrap.find_run(arguments)
+    draft = read_spec_file(arguments.file)
     if draft.model.module:
         raise UserError(f"{arguments.file} is a script's run; `p2pdiloco.attach` trains it")
+    owner = owner_of(arguments.file, draft, arguments.dir)
+    arguments.dir, changes = directory_for(draft, owner, arguments.dir)
+    if changes:
+        print(
+            f"{arguments.file} differs from the run that has started ({'; '.join(changes[:5])}), "
+            "so this is a new run with new invites; the old one goes on with its file as it was"
+        )
     export = FinalExport(file=arguments.file, directory=arguments.dir, out=arguments.out)
     export.require_place()
     if changed := changed_data(arguments.file, draft, arguments.dir):

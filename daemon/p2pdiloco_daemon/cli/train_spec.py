@@ -1,6 +1,7 @@
 """Finds the spec file that `p2pdiloco train` means, and writes it the first time.
 
 The same options lead to the same file, and so to the same run, even if its owner has tuned it.
+Other options lead to another file.
 """
 
 import argparse
@@ -8,57 +9,97 @@ import os
 import re
 import shlex
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from glob import glob
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, read_spec_file
-from p2pdiloco_daemon.cli.bootstrap import find_run
-from p2pdiloco_daemon.cli.new import add_draft_options, described_draft, write_draft
+from p2pdiloco_daemon.cli.new import (
+    SET_BY_OPTIONS,
+    add_draft_options,
+    described_draft,
+    name_from,
+    write_draft,
+)
+from p2pdiloco_daemon.cli.settings import COLUMN_KEYS, settings_in, with_settings
+from p2pdiloco_daemon.cli.tries import directory_for
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
-from p2pdiloco_daemon.first_peer.run_file import owner_key_path
+from p2pdiloco_daemon.first_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 
 STEM_CHARS_MAX = 40
 
 _SUBJECT = re.compile(
-    r"(task|model\.|adapter\.start|end\.|rl\.(code|prompts)|data\.(?!sequence_length|augment))"
+    r"task|model\.|adapter\.start|end\.|rl\.(code|prompts)"
+    r"|data\.(source|paths|eval_paths|dataset$|max_tokens|tokenizer)"
 )
-"""The keys that the options set. Any other may be edited in the file."""
+"""The keys that say what is trained. Any other may be edited, unless an option sets it."""
+
+_END_OPTIONS = {"end_tokens": "end.tokens", "epochs": "end.epochs"}
 
 
 def spec_file_for(arguments: argparse.Namespace) -> Path:
-    """Returns the file that was named, or else the first of NAME.toml, NAME-2.toml ... in the
-    working directory that is missing or describes this run. Raises UserError."""
+    """Returns the first of NAME.toml, NAME-2.toml ... that is missing or describes this run. NAME
+    is that of the file that was named, or else that of the data. Raises UserError."""
+    named: Path | None = arguments.file
     if not _describes_a_run(arguments):
-        if arguments.file is None:
+        if named is None:
             raise UserError(
                 "say what to train: p2pdiloco train --model NAME --data FILE, or name a run's "
                 "file, as in p2pdiloco train run.toml"
             )
-        return Path(arguments.file)
-    named: Path | None = arguments.file
-    for path in [named] if named else numbered(Path(f"{_stem(arguments)}.toml")):
-        if not (os.path.lexists(path) or os.path.lexists(owner_key_path(path))):
+        return _tuned_file(named, arguments)
+    if named and named.exists() and read_spec_file(named).model.checkpoint and not arguments.model:
+        raise UserError(
+            f"{named} fine-tunes a model; give --model and --data for a new run, or go on with "
+            f"that one: p2pdiloco train {shlex.quote(str(named))}"
+        )
+    for path in numbered(named or Path(f"{_stem(arguments)}.toml")):
+        if _is_free(path):
             break
         if not (reason := _why_other(path, arguments)):
             return path
-        if named:
-            raise UserError(
-                f"{path} {reason}; name another file for a new run, or go on with that one: "
-                f"p2pdiloco train {shlex.quote(str(path))}"
-            )
         print(f"{path} {reason}, and is left alone")
-    draft, notes = _draft(path, arguments)
-    write_draft(path, draft)
+    options = [*settings_in(arguments), *["end.epochs"] * bool(arguments.epochs)]
+    return _written(path, *_draft(path, arguments), options)
+
+
+def _tuned_file(file: Path, arguments: argparse.Namespace) -> Path:
+    """Returns the file, or a copy beside it that has the values of the options."""
+    settings: dict[str, Any] = settings_in(arguments)
+    settings |= {key: v for name, key in _END_OPTIONS.items() if (v := getattr(arguments, name))}
+    if not settings:
+        return file
+    replaced = set(_END_OPTIONS.values() if settings.keys() & _END_OPTIONS.values() else ())
+    if columns := settings.keys() & COLUMN_KEYS:
+        replaced.update(COLUMN_KEYS[2:] if columns <= set(COLUMN_KEYS[:2]) else COLUMN_KEYS)
+    wanted = with_settings(read_spec_file(file), dict.fromkeys(replaced) | settings)
+    for path in numbered(file):
+        if _is_free(path):
+            break
+        if (found := _spec_in(path)) and _changes(found, wanted).keys() <= {"name"} - {*settings}:
+            return path
+    draft = wanted.model_copy(update={"name": settings.get("name", name_from(path))})
+    note = f"the options change {file}, so this is a new run, and that file is left alone"
+    return _written(path, draft, [note], sorted({*settings, *_set_by_options(file)}))
+
+
+def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[str]) -> Path:
+    write_draft(path, draft, options)
     written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
     print(*notes, f"{written}; keep the key to yourself", sep="\n", flush=True)
     return path
+
+
+def _is_free(path: Path) -> bool:
+    return not (os.path.lexists(path) or os.path.lexists(owner_key_path(path)))
 
 
 def numbered(path: Path) -> Iterator[Path]:
@@ -68,10 +109,10 @@ def numbered(path: Path) -> Iterator[Path]:
 
 
 def _describes_a_run(arguments: argparse.Namespace) -> bool:
+    """Whether an option says what to train, and not only how."""
     add_draft_options(parser := argparse.ArgumentParser())
-    return any(
-        vars(arguments)[name] != unset for name, unset in vars(parser.parse_args([])).items()
-    )
+    unset, tuning = vars(parser.parse_args([])), {*settings_in(arguments), *_END_OPTIONS, "set"}
+    return any(vars(arguments)[name] != unset[name] for name in unset.keys() - tuning)
 
 
 def _draft(path: Path, arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
@@ -81,35 +122,69 @@ def _draft(path: Path, arguments: argparse.Namespace) -> tuple[RunSpec, list[str
         options.adapter = options.adapter or "lora"
     elif not (options.data or options.preset):
         raise UserError("say what to train with --model and --data, or leave out the run's options")
-    elif not (options.end_tokens or options.own_data):
-        options.epochs = options.epochs or FINE_TUNING_EPOCHS
+    elif not (_names_an_end(options) or options.own_data):
+        options.epochs = FINE_TUNING_EPOCHS
     if options.model and not (options.data or options.code or options.prompts):
         raise UserError("--model needs --data: the files or the dataset to learn from")
-    return described_draft(options)
+    return described_draft(options, insists=True)
+
+
+def _names_an_end(arguments: argparse.Namespace) -> bool:
+    is_set = settings_in(arguments).keys() & _END_OPTIONS.values()
+    return bool(arguments.epochs or arguments.end_tokens or is_set)
 
 
 def _why_other(path: Path, arguments: argparse.Namespace) -> str | None:
     """Returns None if the file describes the run of the options."""
-    wanted, _ = _draft(path, arguments)
-    try:
-        found = read_spec_file(path)
-    except UserError:
-        if owner_key_path(path).exists() and path.exists():
-            raise  # a mistake in an edited spec must not start a second run
+    if (found := _spec_in(path)) is None:
         return "is no run's description" if path.exists() else "has a key of that name beside it"
+    wanted, settings = _draft(path, arguments)[0], settings_in(arguments)
+    columns = {key: settings[key] for key in COLUMN_KEYS if key in settings}
+    if columns.keys() & COLUMN_KEYS[:2]:  # the data decides the half that is not named
+        columns = dict.fromkeys(COLUMN_KEYS[:2], "") | columns
+    wanted = with_settings(wanted, columns)
+    chosen, fitted = {*settings, *_set_by_options(path)}, set()
     may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
-    if may_be_fitted and arguments.model and not (arguments.epochs or arguments.end_tokens):
-        wanted = wanted.model_copy(update={"end": found.end})
+    if may_be_fitted and arguments.model and not _names_an_end(arguments):
+        fitted.add("end.epochs")
+    if found.data.prompt_column and found.task == "text" and not wanted.task:
+        fitted.add("task")  # to a model without a chat template
+    if settings.keys() & COLUMN_KEYS[2:]:
+        chosen.update(COLUMN_KEYS)
     changes = [
-        each for each in differences(found, wanted, ("it has", "now")) if _SUBJECT.match(each)
+        text
+        for key, text in _changes(found, wanted).items()
+        if key in chosen or (_SUBJECT.match(key) and key not in fitted)
     ]
     if bool(found.adapter) != bool(wanted.adapter):
         changes.append(f"it has {'an' if found.adapter else 'no'} adapter")
     if changes:
         return f"describes another run ({'; '.join(changes)})"
-    find_run(run := argparse.Namespace(file=path, dir=arguments.dir))
-    changed = (run.dir / EXPORTED_FILE).exists() and changed_data(path, found, run.dir)
+    if not owner_key_path(path).exists():
+        return None
+    directory, _ = directory_for(found, read_owner(path), arguments.dir)
+    changed = (directory / EXPORTED_FILE).exists() and changed_data(path, found, directory)
     return f"was trained to its end before {changed} changed" if changed else None
+
+
+def _spec_in(path: Path) -> RunSpec | None:
+    try:
+        return read_spec_file(path)
+    except UserError:
+        if owner_key_path(path).exists() and path.exists():
+            raise  # a mistake in an edited spec must not start a second run
+        return None
+
+
+def _changes(found: RunSpec, wanted: RunSpec) -> dict[str, str]:
+    """Returns a sentence for each key in which the two runs would differ."""
+    sentences = differences(with_defaults(found), with_defaults(wanted), ("it has", "now"))
+    return {each.partition(":")[0]: each for each in sentences}
+
+
+def _set_by_options(path: Path) -> list[str]:
+    text = path.read_text(encoding="utf-8", errors="replace")
+    return text.partition(SET_BY_OPTIONS)[2].partition("\n")[0].split()
 
 
 def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:

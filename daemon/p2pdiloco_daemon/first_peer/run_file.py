@@ -18,7 +18,8 @@ def read_owner(spec_path: Path) -> Identity:
     if not (path := owner_key_path(spec_path)).exists():
         raise UserError(
             f"{path}: the owner's key is missing; restore it, or describe a new run with "
-            "`p2pdiloco new` (a run can be started only with the key that owns it)"
+            "`p2pdiloco new` (a run can be started only with the key that owns it). For a copied "
+            "file, `p2pdiloco train` makes a key"
         )
     return Identity.load_or_create(path)
 

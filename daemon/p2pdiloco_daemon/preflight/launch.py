@@ -41,11 +41,14 @@ TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType
 class SurveyRequest(BaseModel):
     draft: RunSpec
     base: Path
+    fixed: list[str] = []
+    """The keys that the owner has chosen."""
 
 
 class Survey(BaseModel):
     """The settings that a sample of the data calls for, and the reasons in words."""
 
+    task: str | None
     sequence_length: int
     targets: tuple[str, ...]
     """Empty if the draft's will do."""

@@ -91,17 +91,21 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
         ) from error
 
 
-def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
-    names = ("the run", "the file")
-    run = with_unsigned_keys(existing.spec, path)
+def changes_from(existing: SignedSpec, draft: RunSpec, directory: Path) -> list[str]:
+    """Returns a sentence for each key in which the resolved draft differs from the run."""
+    run = with_unsigned_keys(existing.spec, directory)
     completed = {"genesis": run.genesis, "protocol_version": run.protocol_version}
-    problems = differences(run, draft.model_copy(update=completed), names)
+    return differences(run, draft.model_copy(update=completed), ("the run", "the file"))
+
+
+def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
+    run, problems = existing.spec, changes_from(existing, draft, path)
     if existing.owner != owner.public_key:
         problems.append(f"owner: the run {existing.owner}, the key file {owner.public_key}")
     if problems:
         amend = " (`p2pdiloco amend` sets learning rates and the end)" if run.takes_orders else ""
         raise UserError(
             f"{path} holds the run {existing.run_id}, and a run that has started cannot be "
-            f"changed; undo the change{amend}, or start a new run with another --dir:\n  "
-            + "\n  ".join(problems)
+            f"changed; undo the change{amend}, or start a new run with `p2pdiloco train`, or with "
+            "another --dir:\n  " + "\n  ".join(problems)
         )

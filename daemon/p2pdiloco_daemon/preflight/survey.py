@@ -36,15 +36,23 @@ def survey(request: SurveyRequest) -> Survey:
     positions = getattr(config.get_text_config(), "max_position_embeddings", None)
     length, limit = draft.data.sequence_length, min(positions or 1 << 20, SEQUENCE_LENGTH_MAX)
     data = draft.data.model_copy(update={"sequence_length": limit + 1})
+    notes = []
+    if data.prompt_column and not (draft.task or tokenizer.chat_template):
+        draft = draft.model_copy(update={"task": "text"})
+        notes.append(
+            "the model has no chat template, so each row is learnt as plain text: the input, an "
+            "empty line and the answer; an instruct model would learn the answers alone"
+        )
     wanted = draft.data_format if draft.task else None
     records = _first_records(inputs)
     # The longest percent is not worth every member's memory.
     sample = records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)]
     task, examples = to_examples(iter(sample), data, wanted, tokenizer, inputs.report)
-    judge, notes = Judge(task, tokenizer), []
+    judge = Judge(task, tokenizer)
     longest = max(len(each.tokens) for each in judge.observed(islice(examples, EXAMPLES_MADE)))
     longest //= TRAITS[task].num_sequences
-    if TRAITS[task].marks_answers and longest > length:
+    is_fixed = "data.sequence_length" in request.fixed
+    if TRAITS[task].marks_answers and longest > length and not is_fixed:
         length = min(1 << (longest - 1).bit_length(), limit)
         why = "the model takes no more" if limit == positions else "more takes much memory"
         outcome = "so that the chats fit" if longest <= limit else f"which cuts some chats; {why}"
@@ -52,7 +60,7 @@ def survey(request: SurveyRequest) -> Survey:
     targets: tuple[str, ...] = ()
     if draft.adapter and (untrained := _untrained(inputs, config, judge.key_tokens())):
         add_adapter(model := meta_model(config), draft.adapter, draft.seed)
-        if not trains_head(model):
+        if not trains_head(model) and "adapter.targets" not in request.fixed:
             targets = targets_with_head(model)
             targets = (*draft.adapter.targets, targets[-1]) if draft.adapter.targets else targets
             notes.append(
@@ -60,7 +68,9 @@ def survey(request: SurveyRequest) -> Survey:
                 f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
             )
     epochs = epochs_for(len(records)) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
-    return Survey(sequence_length=length, targets=targets, epochs=epochs, notes=notes)
+    return Survey(
+        task=draft.task, sequence_length=length, targets=targets, epochs=epochs, notes=notes
+    )
 
 
 def _first_records(inputs: Inputs) -> list[Record]:

@@ -2,11 +2,13 @@
 
 import json
 import os
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
@@ -55,6 +57,8 @@ def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
         f"{JOB} --invite anna --device cpu --port 9 --wait-for 2",
         f"chats.toml {JOB}",
         "chats.toml",
+        "chats.toml --seed 0 --lr 0.1",
+        f"{JOB} --rank 8",
     ],
 )
 def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
@@ -72,6 +76,8 @@ def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
         "--model other --data chats.jsonl",
         "--model base --data more/chats.jsonl",
         *(f"{JOB} {more}" for more in ("--epochs 1", "--adapter none", "--max-tokens 1k")),
+        *(f"{JOB} {more}" for more in ("--lr 1e-4", "--epochs 5", "--system Hi", "--seq-len 64")),
+        *(f"{JOB} {more}" for more in ("--set end.tokens=900", "--text-column answer")),
     ],
 )
 def test_another_job_gets_another_file_and_both_are_found_again(
@@ -79,8 +85,39 @@ def test_another_job_gets_another_file_and_both_are_found_again(
 ) -> None:
     assert [spec_file(line) for line in (JOB, other) * 2] == ["chats.toml", "chats-2.toml"] * 2
     assert "chats.toml describes another run" in capsys.readouterr().out
+    assert spec_file(f"chats.toml {other}") == "chats-2.toml"
+    assert [spec_file(f"b.toml {line}") for line in (other, JOB)] == ["b.toml", "b-2.toml"]
+
+
+def test_options_that_forget_the_files_model_do_not_train_from_scratch() -> None:
     with pytest.raises(UserError, match=r"go on with that one: p2pdiloco train chats\.toml"):
-        spec_file(f"chats.toml {other}")
+        spec_file(f"{spec_file(JOB)} --data more")
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "value"),
+    [
+        ("--learning_rate 2e-4", "inner.learning_rate", 2e-4),
+        ("--lora_r 32", "adapter.rank", 32),
+        ("--per-device-train-batch-size 6", "inner.batch_size", 6),
+        ("--max-seq-length 96", "data.sequence_length", 96),
+        ("--seed 7", "seed", 7),
+        ("--strategy Gossip", "sync.strategy", "gossip"),
+        ("--num_train_epochs 0.5", "end.epochs", 0.5),
+        ("--end-tokens 5k", "end.tokens", 5000),
+        ("--set adapter.targets=[q_proj,v_proj]", "adapter.targets", ("q_proj", "v_proj")),
+        ("--set inner.autoscale=False", "inner.autoscale", False),
+        ("--set inner.schedule=constant", "inner.schedule", "constant"),
+    ],
+)
+def test_an_option_sets_its_key_of_a_new_job_or_of_a_copy_of_a_file(
+    options: str, key: str, value: object
+) -> None:
+    before = Path(spec_file(JOB)).read_text()
+    for job, file in (("chats.toml", "chats-2.toml"), (f"b.toml {JOB}", "b.toml")) * 2:
+        assert spec_file(f"{job} {options}") == file
+        assert attrgetter(key)(with_defaults(read_spec_file(Path(file)))) == value
+    assert Path("chats.toml").read_text() == before
 
 
 @pytest.mark.parametrize("name", ["chats.toml", "chats.key"])
@@ -124,6 +161,14 @@ def test_a_mistake_in_the_edited_file_starts_no_second_run() -> None:
         ("missing.toml", "missing.toml"),
         ("--model base --data none.jsonl", "no such file"),
         (f"{JOB} --invite anna Anna", "empty or taken"),
+        (f"{JOB} --lr 5", "inner.learning_rate: expected"),
+        (f"{JOB} --lr nan", "inner.learning_rate: expected"),
+        (f"{JOB} --strategy ring", "sync.strategy"),
+        (f"{JOB} --rank 4 --adapter none", "--rank is for an adapter"),
+        (f"{JOB} --set weight_decay=0", "did you mean inner.weight_decay"),
+        (f"{JOB} --set name.a=0", "name is no table"),
+        (f"{JOB} --seed 1 --set seed=2", "contradicts --seed"),
+        (f"{JOB} --text-column a --prompt-column b", "cannot be combined"),
         (f"{JOB} --invite owner", "empty or taken"),
     ],
 )

@@ -1,0 +1,106 @@
+"""The options of `new` and `train` that each set one key of the run's file."""
+
+import argparse
+import tomllib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.toml import flatten, with_keys
+
+COLUMN_KEYS = tuple(f"data.{kind}_column" for kind in ("prompt", "completion", "text", "messages"))
+
+_OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
+    "data.prompt_column": ("prompt-column", str, "NAME", "a table's input, in one or more columns"),
+    "data.completion_column": ("completion-column", str, "NAME", "its answers or labels"),
+    "data.text_column": ("text-column dataset-text-field", str, "NAME", "a column of plain text"),
+    "data.messages_column": ("messages-column", str, "NAME", "a column of conversations"),
+    "data.system": ("system system-prompt", str, "TEXT", "a system message for chats without one"),
+    "inner.learning_rate": ("learning-rate lr", float, "RATE", "AdamW's peak rate, such as 2e-4"),
+    "inner.batch_size": (
+        "batch-size per-device-train-batch-size batch bs",
+        *(int, "N", "examples per update of one machine; gradients are accumulated as needed"),
+    ),
+    "adapter.rank": ("rank lora-r lora-rank", int, "N", "the adapter's rank"),
+    "adapter.alpha": ("lora-alpha alpha", float, "X", "its output is scaled by alpha / rank"),
+    "data.sequence_length": (
+        "max-length max-seq-length max-seq-len sequence-length seq-length seq-len length",
+        *(int, "N", "the most tokens of an example"),
+    ),
+    "seed": ("seed", int, "N", "seeds the first weights and the order of the data"),
+    "sync.strategy": ("strategy", str.lower, "NAME", "quorum, diloco, gossip or factored"),
+}
+"""For each key: its flags, their type, and the metavar and text of the help."""
+
+
+def add_setting_options(parser: argparse._ActionsContainer) -> None:
+    """The help shows two flags of each key. All may have underscores, as in TRL."""
+    for key, (names, kind, metavar, text) in _OPTIONS.items():
+        shown = [f"--{name}" for name in names.split()[:2]]
+        every = {f"--{name}" for name in f"{names} {names.replace('-', '_')}".split()}
+        how: dict[str, Any] = {"dest": key, "type": kind, "metavar": metavar}
+        if key == "data.prompt_column":
+            how |= {"nargs": "+", "action": "extend"}
+        parser.add_argument(*shown, help=f"{text} ({key})", **how)
+        for flag in sorted(every.difference(shown)):
+            parser.add_argument(flag, help=argparse.SUPPRESS, **how)
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        type=_assignment,
+        metavar="KEY=VALUE",
+        help="set any other key of the run's file, such as inner.warmup_steps=10; may be repeated",
+    )
+
+
+def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns the keys that the options set, as `table.key`."""
+    flags = {key: value for key in _OPTIONS if (value := getattr(arguments, key)) is not None}
+    if len(prompts := flags.get("data.prompt_column", ())) == 1:
+        flags["data.prompt_column"] = prompts[0]
+    assigned = flatten(dict(arguments.set))
+    if twice := [key for key in flags if key in assigned and assigned[key] != flags[key]]:
+        raise UserError(f"--set {twice[0]} contradicts {_flag(twice[0])}; leave out one of them")
+    settings = flags | assigned
+    columns = [key for key in COLUMN_KEYS if key in settings]
+    if columns[1:] and columns[-1] in COLUMN_KEYS[2:]:
+        raise UserError(f"{_flag(columns[-1])} cannot be combined with {_flag(columns[0])}")
+    return settings
+
+
+def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
+    """Raises UserError for a value that is invalid, or that this kind of run cannot use."""
+    adapter = draft.adapter
+    if not adapter and (keys := [key for key in settings if key.startswith("adapter.")]):
+        raise UserError(f"{_flag(keys[0])} is for an adapter, and this run trains a whole model")
+    if adapter and adapter.start and settings.get("adapter.rank", adapter.rank) != adapter.rank:
+        raise UserError(
+            f"--rank: the adapter {adapter.start} has rank {adapter.rank}; for another, name its "
+            "base or the merged model as --model"
+        )
+    if draft.rl and "inner.batch_size" in settings:
+        raise UserError("--batch-size is not for rl; --set rl.num_groups=N sets a step's prompts")
+    return with_keys(draft, settings, "the options") if settings else draft
+
+
+def _flag(key: str) -> str:
+    return f"--{_OPTIONS[key][0].split()[0]}" if key in _OPTIONS else f"--set {key}"
+
+
+def _assignment(word: str) -> tuple[str, object]:
+    key, sign, text = map(str.strip, word.partition("="))
+    if not (key and sign and text):
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
+    return key.replace("-", "_"), text if key in ("name", "defaults") else _value(text)
+
+
+def _value(text: str) -> object:
+    """Reads TOML, from which the shell may have taken the quotes."""
+    with suppress(ValueError, RecursionError):
+        return tomllib.loads(f"v = {text.lower() if text in ('True', 'False') else text}")["v"]
+    if text.startswith("[") and text.endswith("]"):
+        return [item.strip() for item in text[1:-1].split(",")]
+    return text
