@@ -94,7 +94,7 @@ class GainEstimate:
         if self.num_merges is None:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # the end of a run brings one
-        has = f"about {_rough(merges)} merge{'s' * (merges > 1)}"
+        has = f"about {_rough(merges)} merge{'s' * (merges > 1)} per fragment"
         is_cause = self._strictness > 1 if self.speed_up is None else self.is_dominated
         percent = 100 * self.fastest_share
         dominance = f", since one member does {percent:.0f} % of the work" if is_cause else ""

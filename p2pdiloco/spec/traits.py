@@ -29,6 +29,10 @@ class TaskTraits:
     """The keys of [data] that belong to other tasks."""
     pipeline_tag: str | None = "text-generation"
     """The model's use, as the Hugging Face hub names it."""
+    accuracy_name: str = "exact match"
+    """What the result and the page call `Score.accuracy`, if a score has one."""
+    accuracy_meaning: str = "answers that the model gives word for word"
+    """Completes "the share of the"."""
     is_steered: bool = True
     """Whether the node may scale batch and rates, decay them, and average the merged models."""
     directions_agree: bool = True
@@ -65,6 +69,8 @@ TRAITS = {
         has_sequences=False,
         foreign_data_keys=TEXT_KEYS,
         pipeline_tag="image-classification",
+        accuracy_name="accuracy",
+        accuracy_meaning="examples that get the right class",
         directions_agree=False,  # a fitted classifier follows the few images that it gets wrong
     ),
     "rl": TaskTraits(

@@ -44,7 +44,9 @@ class Score:
     nats_per_byte: float
     """Comparable between tokenizers; NaN for images."""
     accuracy: float = math.nan
-    """The share of examples that a classifier gets right."""
+    """The share of examples that the model gets right; `TaskTraits.accuracy_name` names it."""
+    num_examples: int = 0
+    """Those of which `accuracy` is a share, for the result to say."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,15 +4,24 @@ The template is applied and the answers are marked when the shards are made (`da
 steps and scores are those of text with fewer targets.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
+from statistics import median
+
+from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.records import Example
+from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
 ANSWER_TOKENS = 160
 """Enough for a worked answer, and six of them still fit a screen."""
+ANSWER_TOKENS_MIN = 16
+"""Enough to see that a model chats where a label is wanted."""
+SHORT_ANSWER_TOKENS = 32
+"""A label, a fact or a query. A longer answer is rarely right in only one wording."""
 _MARKER = "7305918264"
 
 
@@ -28,7 +37,16 @@ class ChatTask(TextTask):
         for example in self.held_out:
             start = example.tokens[: 1 + example.is_target[1:].argmax()].tolist()
             text = self._text_of(start).removeprefix(before).removesuffix(after)
-            yield Prompt(tuple(start), text, ANSWER_TOKENS)
+            room = max(ANSWER_TOKENS_MIN, 2 * example.num_targets)
+            yield Prompt(tuple(start), text, min(ANSWER_TOKENS, room))
+
+    def _loss_and_accuracy(
+        self, model: PreTrainedModel, examples: Sequence[Example]
+    ) -> tuple[float, float]:
+        if median(each.num_targets for each in examples) > SHORT_ANSWER_TOKENS:
+            return super()._loss_and_accuracy(model, examples)
+        nats, matches = loss_and_matches(model, examples, self.spec.data.sequence_length)
+        return nats, matches / len(examples)
 
     @cached_property
     def _frame(self) -> str:

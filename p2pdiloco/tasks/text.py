@@ -1,5 +1,6 @@
 """The task `text`: predict every token of documents."""
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 
@@ -60,8 +61,14 @@ class TextTask(Task):
         examples = list(self.held_out if thorough else self._held_out_sample())
         targets = [example.tokens[1:][example.is_target[1:]].tolist() for example in examples]
         num_bytes = sum(len(self.tokenizer.decode(tokens).encode()) for tokens in targets)
-        nats = total_loss(model, examples)
-        return Score(nats / sum(map(len, targets)), nats / max(1, num_bytes))
+        nats, accuracy = self._loss_and_accuracy(model, examples)
+        per_token, per_byte = nats / sum(map(len, targets)), nats / max(1, num_bytes)
+        return Score(per_token, per_byte, accuracy, len(examples))
+
+    def _loss_and_accuracy(
+        self, model: PreTrainedModel, examples: Sequence[Example]
+    ) -> tuple[float, float]:
+        return total_loss(model, examples), math.nan
 
     def prompts(self) -> Iterator[Prompt]:
         return (self._opening(example.tokens) for example in self.held_out)

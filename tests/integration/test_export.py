@@ -33,7 +33,7 @@ from p2pdiloco_daemon.export.checkpoint import (
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path, write_best
 from p2pdiloco_daemon.first_peer.directory import write_model
-from p2pdiloco_daemon.first_peer.evaluator import _Scores
+from p2pdiloco_daemon.first_peer.scores import Scores
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -203,7 +203,7 @@ def test_the_first_peer_s_last_score_is_taken_only_for_the_same_state(
     best_path(first).parent.mkdir(exist_ok=True)
     digests = tuple(state.digest for state in node.states)
     scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567, precision="4bit")
-    scores = _Scores(newest=scored.model_copy(update=other))
+    scores = Scores(newest=scored.model_copy(update=other))
     write_model(best_path(first).with_name("scores.json"), scores)
     exported = export_checkpoint(first, tmp_path / "model", evaluates=False)
     taken = "123.4567 nats per token, on a fixed sample, in 4bit"

@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -34,8 +35,8 @@ LENGTH = 40
 class Run:
     """A first peer's directory, and weights that differ from its first ones."""
 
-    def __init__(self, root: Path, task: str) -> None:
-        rows = [{"question": f"{n}+1?", "answer": f"It is {n + 1}."} for n in range(200)]
+    def __init__(self, root: Path, task: str, preamble: str = "") -> None:
+        rows = [{"question": f"{n}+1?", "answer": f"{preamble}It is {n + 1}."} for n in range(200)]
         if task == "text":
             rows = [{"text": " ".join(row.values())} for row in rows]
         (data := root / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -43,7 +44,11 @@ class Run:
             "name": "a",
             "task": task,
             "model": {"checkpoint": str(write_checkpoint(root / "model"))},
-            "data": {"source": "files", "paths": (str(data),), "sequence_length": LENGTH},
+            "data": {
+                "source": "files",
+                "paths": (str(data),),
+                "sequence_length": LENGTH + len(preamble),
+            },
         }
         self.directory = root / "first"
         self.directory.mkdir()
@@ -93,13 +98,21 @@ def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
     request = ScoreRequest(chat.directory, ScoreOptions(base=True, is_urgent=True))
     loss = chat.task.score(chat.model(chat.base)).nats_per_token
     found = scoring._score_here(request, lambda _: None)
-    assert found == Findings(base=Measured(pytest.approx(loss)))
+    assert found == Findings(
+        base=Measured(pytest.approx(loss), 0.0, num_examples=len(chat.task.held_out))
+    )
 
 
 def test_a_chat_is_prompted_up_to_its_answer_and_shown_without_the_template(chat: Run) -> None:
     for prompt in chat.task.prompts():
         whole = f"<turn>user\n{prompt.text}<end>\n<turn>assistant\n"
         assert chat.task.tokenizer.decode(prompt.tokens) == whole
+
+
+@pytest.mark.parametrize("task", ["chat", "text"])
+def test_long_answers_and_plain_text_have_no_exact_match(tmp_path: Path, task: str) -> None:
+    run = Run(tmp_path, task, preamble="Let me think. " * 8)
+    assert math.isnan(run.task.score(run.model(run.base)).accuracy)
 
 
 def test_a_text_is_prompted_with_its_opening(tmp_path: Path) -> None:
@@ -117,6 +130,9 @@ def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> 
 
     [letter] = chat.task.tokenizer.encode("z")
     model.lm_head.register_forward_hook(force)
+    twice = 2 * chat.task.held_out[0].num_targets
+    assert chat.task.answer(model, prompt, math.inf) == ("z" * twice, True)
+    prompt = replace(prompt, answer_tokens_max=LENGTH)
     room = LENGTH + 1 - len(prompt.tokens)
     assert chat.task.answer(model, prompt, math.inf) == ("z" * room, True)
     assert chat.task.answer(model, prompt, 0.0) == ("z", True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of, why_not_final
 from p2pdiloco_daemon.cli.local_runs import (
     LocalPeer,
     LocalRun,
@@ -140,11 +140,9 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"fragment versions: {', '.join(map(str, exported.versions))}")
     scale = exported.scale
     if scored := exported.scored:
-        unit = "token" if scored.accuracy is None else "image"
-        accuracy = "" if scored.accuracy is None else f"; accuracy {scored.accuracy:.1%}"
-        when = f"at {scored.tokens:,} {unit}s"
-        score = f"{scale.of(scored.loss):.4f}" + f" nats per {unit}" * (not scale.is_reward)
-        print(f"{scale.title}: {score}, {when}{accuracy}")
+        when = f"at {scored.tokens:,} {standing_of(source, local).unit}s"
+        score = scale.with_unit(scored.loss) + scale.and_accuracy(scored.accuracy)
+        print(f"{scale.title}: {score}, {when}")
         if scored.is_average:
             print("it is an average of the merged models up to then")
     else:

@@ -11,7 +11,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from pydantic import BaseModel
 from rich.filesize import decimal
 from safetensors import SafetensorError
 
@@ -37,8 +36,8 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel, describe_best, read_best
-from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model
 from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.first_peer.scores import read_scores
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
@@ -73,12 +72,6 @@ class Exported:
     scale: Scale = field(default_factory=Scale)
     digests: tuple[str, ...] = ()
     """Each fragment's state digest, unless an average was written."""
-
-
-class _Scores(BaseModel, frozen=True):
-    """What an export reads of the first peer's scores."""
-
-    newest: ScoredModel | None = None
 
 
 def export_checkpoint(
@@ -371,14 +364,12 @@ def _first_peer_s_score(
 ) -> str | None:
     """Describes its score of these very weights, if they are its best or its last."""
     known = exported.scored or describe_best(directory, anchors)
-    last = (read_model(directory / FOLDER / "scores.json", _Scores) or _Scores()).newest
+    last = read_scores(directory).newest
     if last and not last.is_average and last.digests == exported.digests:
         known = known or last
     if known is None:
         return None
-    words = _describe_score(known.loss, known.accuracy)
-    if exported.scale.is_reward:
-        words = f"{exported.scale.of(known.loss):.4f}, on a fixed sample"
+    words = _describe_score(exported.scale, known.loss, known.accuracy)
     return words if known.precision == "float32" else f"{words}, in {known.precision}"
 
 
@@ -421,12 +412,9 @@ def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
         return "not measured, since this machine lacks the memory"
     if score is None:
         return "none, since the run's task has no score"
-    return _describe_score(
-        score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy
-    )
+    accuracy = None if math.isnan(score.accuracy) else score.accuracy
+    return _describe_score(Scale.of_run(task.spec), score.nats_per_token, accuracy)
 
 
-def _describe_score(loss: float, accuracy: float | None) -> str:
-    if accuracy is None:
-        return f"{loss:.4f} nats per token, on a fixed sample"
-    return f"{loss:.4f} nats per image and an accuracy of {accuracy:.1%}, on a fixed sample"
+def _describe_score(scale: Scale, loss: float, accuracy: float | None) -> str:
+    return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}, on a fixed sample"

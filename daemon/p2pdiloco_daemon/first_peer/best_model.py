@@ -37,7 +37,9 @@ class ScoredModel(BaseModel, frozen=True):
     loss: float
     """In nats per token; but see `Scale`."""
     accuracy: float | None = None
-    """Of a classifier."""
+    """The one that the task's traits name."""
+    num_examples: int = 0
+    """Those of which `accuracy` is a share; 0 if that is not known."""
     precision: str = "float32"
     """In which it was scored."""
     is_average: bool = False
@@ -47,14 +49,17 @@ class ScoredModel(BaseModel, frozen=True):
 
 
 class Scale(NamedTuple):
-    """Converts a stored loss for display. That of an rl run is the negative of its reward."""
+    """Puts a run's scores into words. The stored loss of rl is the negative of its reward."""
 
     is_reward: bool = False
     scored_on: str = "held-out"
+    accuracy_name: str = "accuracy"
+    loss_per: str = "token"
 
     @classmethod
     def of_run(cls, spec: RunSpec) -> "Scale":
-        return cls(spec.traits.rolls_out, scored_on(spec))
+        traits = spec.traits
+        return cls(traits.rolls_out, scored_on(spec), traits.accuracy_name, traits.unit)
 
     @property
     def title(self) -> str:
@@ -69,6 +74,13 @@ class Scale(NamedTuple):
 
     def words(self, loss: float) -> str:
         return f"{self.title} {self.of(loss):.4f}"
+
+    def with_unit(self, loss: float) -> str:
+        return f"{self.of(loss):.4f}" if self.is_reward else f"{loss:.4f} nats per {self.loss_per}"
+
+    def and_accuracy(self, accuracy: float | None) -> str:
+        """Returns the words that follow a loss."""
+        return "" if accuracy is None else f", {self.accuracy_name} {accuracy:.1%}"
 
 
 def best_path(directory: Path) -> Path:

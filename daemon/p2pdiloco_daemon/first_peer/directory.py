@@ -21,6 +21,7 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 FOLDER = "first-peer"
+SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)

@@ -1,4 +1,4 @@
-"""Schedules held-out scoring, and saves the curve and the best model."""
+"""Schedules held-out scoring, and passes each score on to the curves and the best model."""
 
 import asyncio
 import logging
@@ -8,31 +8,25 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from pydantic import BaseModel
-
-from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.errors import UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.first_peer.best_keeper import BestKeeper, is_void
 from p2pdiloco_daemon.first_peer.best_model import (
     Scale,
     ScoredModel,
-    describe_best,
-    read_best,
-    remove_best,
-    write_best,
 )
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
-from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.first_peer.retention import KEPT_SHARE, CheckpointRetention
+from p2pdiloco_daemon.first_peer.scores import Scores, read_scores
 from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
-from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
-from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump, Sample
-from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
@@ -42,37 +36,13 @@ that learner a part of `learner.loop.EVALUATION_SHARE_MAX` for its own."""
 PAUSE_MIN_S = 60.0
 """The shortest time between two scores, and before the first."""
 LOOK_S = 1.0
-BEST = "best model"
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
 Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
 """A function that scores anchors, like `scoring.examine`."""
 
-_Curve = tuple[tuple[int, float], ...]
-
 logger = logging.getLogger(__name__)
-
-
-class _Scores(BaseModel, frozen=True):
-    newest: ScoredModel | None = None
-    curve: _Curve = ()
-    accuracy_curve: _Curve = ()
-    base: Measured | None = None
-    """The score before training, kept apart so that no thinning or rollback drops it."""
-    samples: tuple[Sample, ...] | None = None
-    """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
-    precisions: tuple[str, ...] = ()
-    """Those of all scores so far, in the order of their first use."""
-
-    def followed_by(self, scored: ScoredModel) -> "_Scores":
-        return _Scores(
-            newest=scored,
-            base=self.base,
-            precisions=self.precisions,
-            curve=_extended(self.curve, scored.tokens, scored.loss),
-            accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
-        )
 
 
 class Evaluator:
@@ -84,19 +54,16 @@ class Evaluator:
         node: Node,
         storage: NodeStorage,
         curves: CurveWriter,
+        scale: Scale,
         average: RunningAverage | None = None,
         retention: CheckpointRetention | None = None,
-        scored_on: str = "held-out",
     ) -> None:
-        self._average, self._retention = average, retention
-        self._scale = Scale(node.state.config.rolls_out, scored_on)
-        self.best = describe_best(directory)
         self.problem: str | None = None
-        self._directory, self._node, self._storage, self._curves = directory, node, storage, curves
-        self._path = directory / FOLDER / "scores.json"
-        self._scores = read_model(self._path, _Scores) or _Scores()
+        self._average, self._retention, self._scale = average, retention, scale
+        self._node, self._storage, self._curves = node, storage, curves
+        self._path, self._scores = directory / SCORES_FILE, read_scores(directory)
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
-        storage.disk.set_budget(BEST, share, 4 * sum(p.size for p in storage.replica.fragments))
+        self._keeper = BestKeeper(directory, storage, share)
         self._failed: tuple[str, ...] = ()
         """The digests of the model that could not be scored last."""
         self._diverged_in: int | None = None
@@ -106,34 +73,23 @@ class Evaluator:
         self._comparison_problem: str | None = None
 
     @property
+    def best(self) -> ScoredModel | None:
+        return self._keeper.scored
+
+    @property
     def is_up_to_date(self) -> bool:
         """Whether the model that is held has been scored, or the attempt has failed."""
         states = self._unscored()
         return not states or _digests(states) == self._failed
 
     def status(self) -> Evaluation:
-        newest, best, base = self._scores.newest, self.best, self._scores.base
-        base = None if base and newest and base.precision != newest.precision else base
-        last = newest.precision if newest else None
-        start = ((0, base.loss),) if base else ()
-        accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
         is_final = self._is_finished and self._is_scored(self._held())
-        evaluation = Evaluation(
-            loss=newest.loss if newest else None,
-            accuracy=newest.accuracy if newest else None,
-            accuracy_curve=(*accuracy_start, *self._scores.accuracy_curve),
-            base_loss=base.loss if base else None,
-            best_loss=best.loss if best else None,
-            best_tokens=best.tokens if best else None,
-            curve=(*start, *self._scores.curve),
+        return replace(
+            self._scores.status(self.best, self._scale, is_final),
             problem=self.problem,
-            precisions=sorted(self._scores.precisions, key=lambda each: each == last),
             jump=self._jump(),
-            comparison=_comparison(base, newest, self._scale) if is_final and newest else None,
-            samples=(self._scores.samples or ()) if is_final else (),
             comparison_problem=self._comparison_problem,
         )
-        return _as_rewards(evaluation) if self._scale.is_reward else evaluation
 
     def _jump(self) -> LossJump | None:
         kept, newest = self._retention.best if self._retention else None, self._scores.newest
@@ -159,7 +115,7 @@ class Evaluator:
         awaits_base = self._scores.base is None
         while True:
             await asyncio.sleep(LOOK_S)
-            self._drop_void_best()
+            self._keeper.drop_if_void(self._node.state)
             if self._is_finished:
                 self._storage.disk.save_deferred(ignores_budget=True)
             if epoch != self._node.state.epoch:  # the owner wants to see the rollback's effect
@@ -216,25 +172,27 @@ class Evaluator:
             if self._scores.base is None:
                 await self._score((), score, self._is_finished)
         except Expected as error:
-            self._lack_comparison(reason_of(error))
+            self._report_comparison_failure(reason_of(error))
 
     def _take_base(self, base: Measured) -> None:
         if not math.isfinite(base.loss):
-            self._lack_comparison(f"its loss is {base.loss}")
+            self._report_comparison_failure(f"its loss is {base.loss}")
             return
         self._keep(self._scores.model_copy(update={"base": base}), 0, base)
         logger.info("%s before training", self._scale.words(base.loss))
 
-    def _lack_comparison(self, reason: str) -> None:
+    def _report_comparison_failure(self, reason: str) -> None:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
         logger.warning("%s", self._comparison_problem)
 
-    def _keep(self, scores: _Scores, tokens: int, measured: Measured) -> None:
+    def _keep(self, scores: Scores, tokens: int, measured: Measured) -> None:
         earlier = scores.precisions or ("float32",) * bool(self._scores.curve)  # of older releases
         precisions, disk = tuple(dict.fromkeys((*earlier, measured.precision))), self._storage.disk
         self._scores = scores.model_copy(update={"precisions": precisions})
         disk.save("scores", write_model, self._path, self._scores)
-        name = "held_out" + f"_{measured.precision}" * (measured.precision != precisions[0])
+        name = (
+            "held_out" if measured.precision == precisions[0] else f"held_out_{measured.precision}"
+        )
         accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
         score = {f"{self._scale.name}/{name}": self._scale.of(measured.loss)}
         disk.save("curves", self._curves.add, tokens, score | accuracies)
@@ -250,8 +208,8 @@ class Evaluator:
             if (findings := await self._score(anchors, score, is_final)) is None:
                 return
             assert findings.merged
-            loss, accuracy, precision = findings.merged
-            await self._rescore_in(precision, score)
+            loss = findings.merged.loss
+            await self._rescore_in(findings.merged.precision, score)
             if not math.isfinite(loss):
                 self._diverged_in = epoch
                 raise UserError(f"its loss is {loss}")
@@ -259,18 +217,16 @@ class Evaluator:
                 versions=versions,
                 digests=digests,
                 tokens=tokens,
-                loss=loss,
-                accuracy=accuracy,
-                precision=precision,
+                **findings.merged._asdict(),
                 is_average=any(each.average.num_samples > 1 for each in averaged or ()),
                 epoch=epoch,
             )
-            if self._is_void(scored) or epoch != self._node.state.epoch:
+            if is_void(scored, self._node.state) or epoch != self._node.state.epoch:
                 return
             if self._retention and candidate:
                 self._retention.offer(candidate, loss)
             if self.best is None or loss < self.best.loss:
-                await self._keep_best(scored, anchors)
+                await self._keeper.keep(scored, anchors, at_once=self._is_finished)
         except Expected as error:
             self._fail(states, error)
             return
@@ -287,14 +243,9 @@ class Evaluator:
 
     async def _rescore_in(self, precision: str, score: Score) -> None:
         """Scores the best model and the base again, if their scores are of another precision."""
-        storage = self._storage
         if any(each and each.precision != precision for each in (self.best, self._scores.newest)):
             logger.warning("scores are in %s now, so the best model is scored again", precision)
-            await storage.disk.write_now(BEST)
-            best, sizes = None, [p.size for p in storage.replica.fragments]
-            if self.best:
-                with logging_store_errors():
-                    best, anchors = await storage.disk.run(read_best, self._directory, sizes)
+            best, anchors = await self._keeper.read()
             if best:
                 measured = (await score(anchors, ScoreOptions(is_urgent=self._is_finished))).merged
                 if not (measured and measured.precision == precision):
@@ -305,9 +256,9 @@ class Evaluator:
             if self._retention:
                 await self._retention.reset_scores(best)
             if best:
-                await self._keep_best(best, anchors)
+                await self._keeper.keep(best, anchors, at_once=self._is_finished)
             else:
-                self.best = None
+                self._keeper.scored = None
         if self._scores.base and self._scores.base.precision != precision:
             self._scores = self._scores.model_copy(update={"base": None})
             await self._evaluate_base(score)
@@ -316,25 +267,12 @@ class Evaluator:
         reason = reason_of(error)
         if self._is_scored(states):  # only the samples were missing
             self._compared = _digests(states)
-            self._lack_comparison(reason)
+            self._report_comparison_failure(reason)
         else:
             is_news = not (self.problem and isinstance(error, NotEnoughMemory))
             self._failed, self.problem = _digests(states), f"the evaluation failed: {reason}"
             if is_news:
                 logger.warning("%s; it is tried again later", self.problem)
-
-    async def _keep_best(self, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
-        disk, write = self._storage.disk, partial(write_best, self._directory, scored, anchors)
-        if disk.try_spend(BEST, is_forced=self._is_finished or not disk.keeps_budget):
-            earlier = disk.deferred_writes.pop(BEST, None)  # or it could overwrite this one
-            try:
-                await disk.run(write)
-            except StoreError:
-                disk.deferred_writes.update({BEST: earlier} if earlier else {})
-                raise
-        else:
-            disk.deferred_writes[BEST] = write
-        self.best = scored
 
     async def _score(
         self, anchors: Sequence[Vector], score: Score, is_final: bool
@@ -358,63 +296,8 @@ class Evaluator:
         if findings.base:
             self._take_base(findings.base)
         if findings.problem:
-            self._lack_comparison(findings.problem)
+            self._report_comparison_failure(findings.problem)
         return findings
-
-    def _drop_void_best(self) -> None:
-        if self.best and self._is_void(self.best):
-            logger.warning("the best model is dropped, because it may contain a false merge")
-            self.best = None
-            self._storage.disk.deferred_writes.pop(BEST, None)
-            self._storage.disk.save(BEST, remove_best, self._directory)
-
-    def _is_void(self, scored: ScoredModel) -> bool:
-        """Whether a merge was proved false, and the run has left this model's lineage."""
-        state = self._node.state
-        if not any(accusation.proof for accusation in state.faulty.values()):
-            return False
-        for register in state.registers:
-            chain, version = register.chain, scored.versions[register.index]
-            if chain and version > chain.base and not register.pursuit:
-                record = chain.record(version)
-                if record is None or record.state_digest != scored.digests[register.index]:
-                    return True
-        return False
-
-
-def _as_rewards(losses: Evaluation) -> Evaluation:
-    of, best = Scale(is_reward=True).of, losses.best_loss
-    curve = [(tokens, of(loss)) for tokens, loss in losses.curve]
-    return replace(
-        losses,
-        loss=None,
-        base_loss=None,
-        best_loss=None,
-        curve=(),
-        reward=curve[-1][1] if curve else None,
-        best_reward=None if best is None else of(best),
-        reward_curve=curve,
-    )
-
-
-def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
-    what = scale.title + f" in {final.precision}" * (final.precision != "float32")
-    if base is None:
-        return f"{what}: {scale.of(final.loss):.4f} after training"
-    words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"
-    if base.accuracy is not None and final.accuracy is not None:
-        words += f"; accuracy: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
-    return words + f"; training has made the {scale.name} worse" * (final.loss > base.loss)
-
-
-def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
-    """Appends a point, drops those that a rollback has undone, and thins a full curve."""
-    if value is None:
-        return points
-    curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
-    if len(curve) >= CURVE_POINTS_MAX:  # one place is the base's
-        del curve[min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])]
-    return tuple(curve)
 
 
 def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:

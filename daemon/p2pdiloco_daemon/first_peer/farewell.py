@@ -74,13 +74,12 @@ def _harmless(text: str) -> Text:
 def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:
     """Names the final and the best model, and how to get them unless the command exports."""
     unit, command = options.signed.spec.traits.unit, options.export_command
-    accuracy = "" if scores.accuracy is None else f", accuracy {scores.accuracy:.1%}"
     scale = Scale.of_run(options.signed.spec)
     last, top = (
         (scores.reward, scores.best_reward) if scale.is_reward else (scores.loss, scores.best_loss)
     )
     is_scored = last is not None and not scores.problem
-    score = f" ({scale.title} {last:.4f}{accuracy})" if is_scored else ""
+    score = f" ({scale.title} {last:.4f}{scale.and_accuracy(scores.accuracy)})" if is_scored else ""
     lines = [] if options.exports else [f"the final model{score}: {command}"]
     if top is not None and top != last:
         best = f"{top:.4f}, at {scores.best_tokens:,} {unit}s"

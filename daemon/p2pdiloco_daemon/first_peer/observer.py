@@ -10,7 +10,6 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.errors import PayloadError, StoreError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
@@ -22,6 +21,7 @@ from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.serving import Body
+from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
 from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
@@ -42,6 +42,7 @@ from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
+from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.status.workers import Episode
@@ -99,8 +100,7 @@ class Observer:
         """Why it could not have scored by itself at its start."""
         self.concluded = asyncio.Event()
         """Set once the owner has been told the result, and while the run stays finished."""
-        self.own_loss = ""
-        """The loss of the node that the command runs beside this peer, in words."""
+        self.own = OwnTraining()
         self._peer, self._node, self._curves = peer, node, curves
         self._tally = Tally(options.directory)
         self._retention = None
@@ -113,9 +113,9 @@ class Observer:
             shell.node,
             shell.storage,
             curves,
+            Scale.of_run(options.signed.spec),
             node.average,
             self._retention,
-            scored_on(options.signed.spec),
         )
         self._evaluator.problem = self.why_unscored
         threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them
@@ -164,7 +164,9 @@ class Observer:
             "missing members": self._tell_of_wait(),
         }
         if self._peer.options.supervisor_fd is None:
-            background["progress"] = show_progress(self._peer.status.build, lambda: self.own_loss)
+            background["progress"] = show_progress(
+                self._peer.status.build, lambda: self.own.news.words
+            )
         if shell.node.state.config.features.saves_bandwidth:
             peer = self._peer
             background["uplink"] = report_uplink_capacity(
@@ -205,7 +207,10 @@ class Observer:
         while True:
             await asyncio.sleep(CURVES_PERIOD_S)
             if (tokens := node.strategy.tokens_merged) != written:
-                disk.save("curves", self._curves.add, tokens, scalars_of(node.state))
+                scalars = scalars_of(node.state)
+                if self.own.news.is_training and self.own.loss is not None:
+                    scalars["loss/training"] = self.own.loss
+                disk.save("curves", self._curves.add, tokens, scalars)
                 written = tokens
 
     async def _tell_of_wait(self) -> None:

@@ -1,6 +1,7 @@
 """Runs the owner's own node beside the first peer, as a supervised `p2pdiloco join`."""
 
 import asyncio
+import json
 import logging
 import re
 from collections.abc import Callable, Sequence
@@ -12,6 +13,7 @@ from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
 
@@ -32,7 +34,7 @@ async def run_own_node(
     peer: FirstPeer,
     directory: Path,
     words: Sequence[str],
-    on_loss: Callable[[str], None] = lambda _: None,
+    on_news: Callable[[NodeNews], object] = lambda _: None,
 ) -> str | None:
     """Runs `join` with the options `words` until it exits, and stops it when cancelled.
 
@@ -40,7 +42,7 @@ async def run_own_node(
     """
     if not await _is_vacated(directory):
         return f"another process runs the node in {directory}"
-    on_event = partial(_take_event, on_loss)
+    on_event = partial(_take_event, asyncio.get_running_loop(), on_news)
     for _ in range(1 + RESTARTS_MAX):
         command = cli_command("join", await asyncio.to_thread(_invite, peer), *words)
         try:
@@ -103,8 +105,11 @@ def _show_line(line: str) -> None:
         logger.info("this machine's node: %s", match[1])
 
 
-def _take_event(on_loss: Callable[[str], None], event: Event) -> None:
+def _take_event(
+    loop: asyncio.AbstractEventLoop, on_news: Callable[[NodeNews], object], event: Event
+) -> None:
     if event.kind == "loss":
-        on_loss(event.text)
+        with suppress(RuntimeError):  # this thread has outlived the loop
+            loop.call_soon_threadsafe(on_news, NodeNews(*json.loads(event.text)))
     elif event.kind == "warning":
         logger.warning("this machine's node: %s", event.text)

@@ -16,6 +16,7 @@ from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.first_peer.own_node import run_own_node
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import first_of
 
@@ -66,11 +67,11 @@ class OwnPart:
             training.cancel()
 
     async def _train(self, peer: FirstPeer, observer: Observer) -> None:
-        def on_loss(words: str) -> None:
-            observer.own_loss = words
+        def on_news(news: NodeNews) -> None:
+            observer.own.take(news, observer.shell.node.strategy.tokens_merged)
 
-        problem = await run_own_node(peer, self.directory, self.words, on_loss)
-        on_loss("")
+        problem = await run_own_node(peer, self.directory, self.words, on_news)
+        on_news(NodeNews())
         if problem and self.insists:
             raise UserError(f"this machine cannot train: {problem}")
         if problem:

@@ -94,7 +94,8 @@ class CheckpointRetention:
             return
         disk, write = self._storage.disk, partial(self._write, replace(candidate, kept=kept))
         if best_of([*filter(None, [self.best]), kept]) is kept:
-            self._unwritten, disk.deferred_writes[KEPT] = kept, write
+            self._unwritten = kept
+            disk.defer(KEPT, write)
             disk.save_deferred()
         elif KEPT not in disk.deferred_writes and disk.try_spend(KEPT):
             disk.save(KEPT, write)

@@ -248,7 +248,8 @@ def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
 def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
     if (score := task.score(model)) is None:
         raise UserError("the run's task has no held-out score")
-    return Measured(score.nats_per_token, None if math.isnan(score.accuracy) else score.accuracy)
+    accuracy = None if math.isnan(score.accuracy) else score.accuracy
+    return Measured(score.nats_per_token, accuracy, num_examples=score.num_examples)
 
 
 def _measure_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:

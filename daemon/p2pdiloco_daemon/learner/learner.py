@@ -178,6 +178,7 @@ LearnerEvent = (
     | Snapshot
     | SnapshotRefused
     | Evaluated
+    | IncomingScored
     | ShardOpened
     | Fitted
     | Remarked
@@ -520,6 +521,7 @@ class Learner(Supervisor[Command, Message]):
                     self._answer_score(replace(message, precision=self._score_precision))
                     for p in range(len(self.sizes)):
                         self._was_read(child, p)
+                    self._on_event(message)
                 return
             case Ready():
                 child.is_ready = True

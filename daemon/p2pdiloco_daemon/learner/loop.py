@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import assert_never
 
@@ -191,12 +191,15 @@ class LearnerProcess:
         scored = messages.IncomingScored(math.nan, was_scored=False)
         self._server.swap_with_incoming()
         if not wants_answers and (score := self._evaluator.score()):
-            scored = messages.IncomingScored(score.nats_per_token, True, score.accuracy)
+            scored = messages.IncomingScored(
+                score.nats_per_token, True, score.accuracy, num_examples=score.num_examples
+            )
         if wants_answers and (answers := self._evaluator.answers()) is not None:
             scored = messages.IncomingScored(math.nan, True, answers=json.dumps(answers))
         self._server.swap_with_incoming()
-        self._control.post(scored)
-        self._put_off_evaluation(started, self._clock())
+        ended = self._clock()
+        self._control.post(replace(scored, seconds=ended - started))
+        self._put_off_evaluation(started, ended)
 
     def _put_off_evaluation(self, started: float, ended: float) -> None:
         earned_in_s = (ended - started) / EVALUATION_SHARE_MAX

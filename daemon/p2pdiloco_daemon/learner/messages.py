@@ -38,6 +38,7 @@ class Measured(NamedTuple):
     """In nats per token."""
     accuracy: float | None = None
     precision: str = "float32"
+    num_examples: int = 0
 
 
 # Commands, from the daemon to the learner.
@@ -356,11 +357,13 @@ class IncomingScored:
     """`Answers` as JSON."""
     precision: str = "float32"
     """The daemon fills this in."""
+    num_examples: int = 0
+    seconds: float = 0.0
 
     @property
     def measured(self) -> Measured:
         accuracy = None if math.isnan(self.accuracy) else self.accuracy
-        return Measured(self.loss, accuracy, self.precision)
+        return Measured(self.loss, accuracy, self.precision, self.num_examples)
 
 
 @dataclass(frozen=True, slots=True)

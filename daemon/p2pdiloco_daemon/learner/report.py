@@ -8,6 +8,7 @@ from functools import partial
 from math import isfinite, isnan
 
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -176,6 +177,8 @@ class LearnerReport(view.Learner):
                 if not isnan(event.accuracy):
                     self.held_out_accuracy = event.accuracy
                     self.accuracies.add(event.step, event.accuracy)
+            case IncomingScored():
+                self.evaluation_s += event.seconds
             case learners.Routed():
                 self._take_routing(event)
             case learners.Fitted():

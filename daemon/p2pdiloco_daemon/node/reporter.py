@@ -24,6 +24,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
@@ -38,6 +39,8 @@ VERSIONS_BEHIND_MAX = 2
 
 class OwnerView(Protocol):
     """The facts about a run that only its first peer has."""
+
+    own: OwnTraining
 
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
@@ -206,6 +209,7 @@ class Reporter:
             num_fragments_held=sum(r.chain is not None for r in state.registers),
             num_fragments=len(state.registers),
             activity=self._training(learner, num_ready) if learner else self._following(),
+            trains_beside=self._trains_beside(),
             activity_alone=self.node.strategy.describe_alone(),
             is_faulty=state.me in state.faulty,
             why_work_is_refused=state.trial.refusal,
@@ -236,6 +240,9 @@ class Reporter:
             why_detached=learner.why_detached if is_detached else None,
         )
 
+    def _trains_beside(self) -> bool:
+        return bool(self.owner_view and self.owner_view.own.news.is_training)
+
     def _following(self) -> str:
         state = self.node.state
         alive = state.membership.alive(state.now)
@@ -243,6 +250,9 @@ class Reporter:
         if not num_ready:
             return "Waiting for members: nobody is training."
         words = f"Following the run, with {plural(num_ready, 'member')} contributing"
+        if self._trains_beside():
+            others = f"with {plural(num_ready - 1, 'other member')}" if num_ready > 1 else "alone"
+            words = f"Training on this machine, {others}"
         quorum = state.config.times.quorum
         if num_ready < quorum and not state.config.gossip:
             return f"{words}; {quorum} are needed for a merge."
@@ -263,6 +273,9 @@ class Reporter:
         return whole_run.Overview(
             evaluation=owner.evaluation(),
             tokens_per_s=sum(m.tokens_per_s or 0.0 for m in counted),
+            training_loss=owner.own.loss,
+            training_curve=owner.own.curve.points(),
+            speed_up=self._gain.newest.speed_up if self._gain.newest else None,
             accounts=accounts[: view.MEMBERS_MAX],
             num_accounts=len(accounts),
         )

@@ -136,7 +136,12 @@ class StatusBuilder:
         run = view.Run(id=self.node_dir.run_id, name="")
         if spec:
             run = replace(run, name=spec.name, task=spec.task_name, unit=spec.traits.unit)
-            run = replace(run, scored_on=scored_on(spec))
+            run = replace(
+                run,
+                scored_on=scored_on(spec),
+                accuracy_name=spec.traits.accuracy_name,
+                accuracy_meaning=spec.traits.accuracy_meaning,
+            )
         if spec and network and self._core:
             access = run_status.access(spec, network.addresses(), network.refusals())
         return view.Status(

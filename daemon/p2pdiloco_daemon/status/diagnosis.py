@@ -59,6 +59,8 @@ class Facts:
     activity: str = ""
     """The strategy's sentence for a node among others, or the first peer's."""
     activity_alone: str = ""
+    trains_beside: bool = False
+    """Whether this first peer's command has a node that is training."""
     is_faulty: bool = False
     why_work_is_refused: str = ""
     going_back_to: int | None = None
@@ -343,7 +345,8 @@ def _without_training(facts: Facts) -> Finding | None:
         case Condition.FINISHING:
             return Finding.of(Cause.FINISHING, f"The run is ending: {facts.ending}.")
         case Condition.FOLLOWING:
-            return Finding.of(Cause.FOLLOWING, facts.activity)
+            shown = Cause.TRAINING if facts.trains_beside else Cause.FOLLOWING
+            return replace(Finding.of(Cause.FOLLOWING, facts.activity), label=shown.label)
         case Condition.SETTLED:
             return Finding.of(Cause.SETTLING, f"{stopped}what was merged last is still on its way.")
         case _:

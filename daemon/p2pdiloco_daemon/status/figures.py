@@ -77,6 +77,7 @@ UNITS: dict[str, Callable[[Any], str]] = {
     "ms": "{:.1f} ms".format,
     "duration": duration,
     "ago": lambda s: "now" if s < 1 else f"{duration(int(s))} ago",
+    "fragments": lambda fragments: plural(len(fragments), "fragment"),
     "last_step": lambda curve: f"{curve[-1][0]:,}",
 }
 
@@ -103,6 +104,8 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
             if kind := document.get("run", {}).get("scored_on"):
                 row["label"] = row["label"].replace("Held-out", kind.capitalize())
                 row["note"] = row["note"].replace("held-out", kind)
+            if accuracy := document.get("run", {}).get("accuracy_name"):
+                row["label"] = row["label"].replace("accuracy", accuracy)
             cards.setdefault(figure.card, []).append(row)
     return cards
 

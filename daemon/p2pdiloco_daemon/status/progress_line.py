@@ -1,6 +1,7 @@
 """A peer's problems, and one line with its loss and progress, in its terminal or its log."""
 
 import asyncio
+import json
 import logging
 from collections.abc import Callable, Iterator
 
@@ -8,6 +9,7 @@ from p2pdiloco.display import printable, rough_duration
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
+from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.view import NodeState, Status
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import live_line
@@ -68,13 +70,15 @@ async def show_progress(
 
 
 async def send_losses(read_status: Callable[[], Status]) -> None:
-    """Tells a supervisor the problems, and the loss for a line of its own."""
+    """Tells a supervisor the problems, and the loss for its own line and page."""
     sent, problems = "", ProblemLog()
     while True:
         await asyncio.sleep(LOOK_S)
         problems.look(status := read_status())
         labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
-        if sent != (sent := ", ".join([*labels, *losses_of(status)])):
+        loss = status.loss_curve[-1][1] if status.loss_curve and not status.learning else None
+        news = NodeNews(", ".join([*labels, *losses_of(status)]), _is_at_work(status), loss)
+        if sent != (sent := json.dumps(news)):
             send_event("loss", sent)
 
 
@@ -84,10 +88,7 @@ def line_of(status: Status, own_loss: str = "") -> str:
         return ""
     if not _is_at_work(status):
         return printable(status.sentence)
-    labels = (
-        "Training" if own_loss and each.cause is Cause.FOLLOWING else each.label
-        for each in status.findings
-    )
+    labels = (each.label for each in status.findings)
     figures = filter(None, (*_progress(status), own_loss, *losses_of(status), *_swarm(status)))
     return f"{', '.join(labels)}: {', '.join(figures)}"
 
@@ -99,6 +100,8 @@ def losses_of(status: Status) -> Iterator[str]:
             yield f"{status.run.scored_on} loss {curve[-1][1]:.3f}" + " at the start" * (
                 not curve[-1][0]
             )
+        if (accuracy := status.overview.evaluation.accuracy) is not None:
+            yield f"{status.run.accuracy_name} {accuracy:.0%}"
         if curve := status.overview.evaluation.reward_curve:
             yield f"held-out reward {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
     elif status.learning:

@@ -64,6 +64,9 @@ class Run:
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"
     """Or "training-set", if the data is too small to hold any out. The keys keep their names."""
+    accuracy_name: str = "accuracy"
+    """What the task calls the fields and metrics of accuracy, such as "exact match"."""
+    accuracy_meaning: str = "examples that the model gets right"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -304,7 +307,7 @@ class Status:
     held_out_per_token_curve: Sequence[CurvePoint] = ()
     """(inner step, held-out loss in nats per token)."""
     held_out_accuracy_curve: Sequence[CurvePoint] = ()
-    """(inner step, held-out accuracy of a classifier, 0 to 1)."""
+    """(inner step, held-out accuracy, 0 to 1)."""
     experts: Experts | None = None
     """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
@@ -317,7 +320,13 @@ class Status:
     merges_total: Annotated[
         int,
         Metric("merges_total", "Merges applied by this process."),
-        Figure("Merges", "count", "headline", "first after {first_merge_s:duration}", "none yet"),
+        Figure(
+            "Merges",
+            "count",
+            "headline",
+            "across {fragments:fragments}; first after {first_merge_s:duration}",
+            "none yet",
+        ),
     ] = 0
     first_merge_s: Annotated[
         float | None, Metric("first_merge_seconds", "Start to first applied merge.")

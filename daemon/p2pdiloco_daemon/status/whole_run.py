@@ -137,7 +137,7 @@ class Evaluation:
     ] = None
     accuracy: Annotated[
         float | None,
-        Metric("run_held_out_accuracy_ratio", "Held-out accuracy of the merged classifier."),
+        Metric("run_held_out_accuracy_ratio", "Held-out accuracy of the merged model."),
         Figure(
             "Held-out accuracy",
             "percent",
@@ -221,11 +221,29 @@ class Overview:
     """The section that the first peer shows in place of a learner."""
 
     evaluation: Evaluation = field(default_factory=Evaluation)
+    training_loss: Annotated[
+        float | None,
+        Figure(
+            "Training loss here",
+            ".3f",
+            "headline",
+            "at {training_curve:last_step} tokens",
+            optional=True,
+        ),
+    ] = None
+    """That of the node which `train` runs beside the first peer."""
+    training_curve: Sequence[tuple[int, float]] = ()
+    """(tokens merged, its mean training loss since the point before)."""
     tokens_per_s: Annotated[
         float | None,
         Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
         Figure("Tokens per second", "count", "headline", "of all members"),
     ] = None
+    speed_up: Annotated[
+        float | None,
+        Figure("Speed-up", "times", "headline", "expected, over the fastest", optional=True),
+    ] = None
+    """The same forecast as a member's `plan.speed_up`."""
     accounts: Sequence[Account] = ()
     """Those with the most tokens merged come first."""
     num_accounts: int = 0

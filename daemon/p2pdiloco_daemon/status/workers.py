@@ -48,7 +48,7 @@ class Learner:
     ] = None
     held_out_accuracy: Annotated[
         float | None,
-        Metric("held_out_accuracy_ratio", "Share of held-out examples classified correctly."),
+        Metric("held_out_accuracy_ratio", "Share of held-out examples that are right."),
         Figure(
             "Held-out accuracy",
             "percent",
@@ -95,7 +95,7 @@ class Learner:
         float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
     ] = 0.0
     evaluation_s: Annotated[
-        float, Metric("learner_evaluation_seconds_total", "Time spent on the held-out loss.")
+        float, Metric("learner_evaluation_seconds_total", "Time spent on scores of any model.")
     ] = 0.0
     """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
     restarts: Annotated[

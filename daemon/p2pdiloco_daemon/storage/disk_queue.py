@@ -88,6 +88,27 @@ class DiskQueue:
             bucket.spend(num_bytes)
         return is_allowed
 
+    def defer(self, what: str, write: Callable[[], None]) -> None:
+        """Makes this the write that `save_deferred` queues for an item."""
+        self.deferred_writes[what] = write
+
+    def cancel(self, what: str) -> Callable[[], None] | None:
+        """Removes an item's deferred write, and returns it."""
+        return self.deferred_writes.pop(what, None)
+
+    async def write_or_defer(self, what: str, write: Callable[[], None], is_forced: bool) -> None:
+        """Writes an item now if its budget allows. If that fails, an earlier write stays due."""
+        if not self.try_spend(what, is_forced or not self.keeps_budget):
+            self.defer(what, write)
+            return
+        earlier = self.cancel(what)  # or it could overwrite this one
+        try:
+            await self.run(write)
+        except StoreError:
+            if earlier:
+                self.defer(what, earlier)
+            raise
+
     def save_deferred(self, ignores_budget: bool = False) -> None:
         """Queues the deferred writes that the budget allows by now."""
         for what in list(self.deferred_writes):
@@ -96,7 +117,7 @@ class DiskQueue:
 
     async def write_now(self, what: str) -> None:
         """Makes an item's deferred write, if it has one, outside the budget."""
-        if write := self.deferred_writes.pop(what, None):
+        if write := self.cancel(what):
             await self.run(write)
 
     async def written(self, merge: Future[None]) -> None:

@@ -22,8 +22,8 @@ from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
-from p2pdiloco_daemon.first_peer import evaluator as evaluators
-from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
+from p2pdiloco_daemon.first_peer import scores
+from p2pdiloco_daemon.first_peer.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
@@ -46,7 +46,6 @@ class Run:
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
             state=SimpleNamespace(
-                config=SimpleNamespace(rolls_out=False),
                 faulty={},
                 epoch=0,
                 registers=[FragmentProgress(0, Chain(0, ""))],
@@ -55,6 +54,7 @@ class Run:
             ),
         )
         self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
+        self.scale = Scale()
         self.average: Any = None
         self.disk = InlineDisk()
         self.num_scores = 0
@@ -75,7 +75,9 @@ class Run:
             fragments=[SimpleNamespace(index=0, size=1)], state=lambda _: self.state
         )
         storage: Any = SimpleNamespace(replica=replica, disk=self.disk)
-        evaluator = Evaluator(self.directory, self.node, storage, self.curves, self.average)
+        evaluator = Evaluator(
+            self.directory, self.node, storage, self.curves, self.scale, self.average
+        )
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
@@ -171,7 +173,7 @@ def test_the_average_is_scored_and_kept_in_place_of_the_newest_model(run: Run) -
 
 
 def test_an_rl_run_keeps_the_highest_reward_and_shows_no_loss(run: Run) -> None:
-    run.node.state.config.rolls_out = True
+    run.scale = Scale(is_reward=True)
     status = run.follow([0.75, 0.25, 0.5]).status()
     assert (status.reward, status.best_reward) == (-0.5, -0.25)
     assert [reward for _, reward in status.reward_curve[1:]] == [-0.75, -0.25, -0.5]
@@ -247,7 +249,7 @@ def test_a_base_that_could_not_be_scored_goes_with_the_next_model(run: Run) -> N
 def test_neither_thinning_nor_a_rollback_drops_the_start(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(evaluators, "CURVE_POINTS_MAX", 4)
+    monkeypatch.setattr(scores, "CURVE_POINTS_MAX", 4)
     curve = run.follow([8, 7, 6, 5, 4]).status().curve
     assert (len(curve), curve[0], curve[-1]) == (4, (0, BASE_LOSS), (500, 4))
     run.node.strategy.tokens_merged = -50

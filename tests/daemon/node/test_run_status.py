@@ -29,6 +29,7 @@ from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
+from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from tests.daemon.node.test_status import FakeNetwork, Shown
 from tests.daemon.status.test_merge_rate import measured
@@ -90,6 +91,7 @@ def first_peer(name: str = "someone") -> Reported:
             loss=2.5, best_loss=2, best_tokens=600, curve=curve
         ),
         accounts=lambda: [account],
+        own=OwnTraining(),
         rollouts=lambda: None,
         invite_name_of=lambda _: name,
     )
@@ -135,7 +137,10 @@ def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
     assert "unlikely" not in watched(run, 40, B)
     assert "unlikely" not in watched(run, 20, B, C)
     told = watched(run, 20, B, C)
-    assert "has about 10 merges;" in told and "could make the run longer, use faster" in told
+    assert (
+        "has about 10 merges per fragment;" in told
+        and "could make the run longer, use faster" in told
+    )
     assert run.metrics()['cause{cause="little_gain"}'] == 1
     run.order(Amendment(end_tokens=10**6))
     assert "unlikely" not in watched(run, 40, B, C)

@@ -121,7 +121,7 @@ swarm no_file              | training  | file_unavailable training     | Cannot 
 swarm faulty               | training  | faulty training               | leave this node's work out
 swarm old_driver           | training  | training gpu_unused           | driver is too old
 start old_driver           | starting  | starting                      | Starting
-swarm short                | training  | training little_gain          | 12 merges and 60 bits
+swarm short                | training  | training little_gain          | per fragment and 60 bits
 first short                | following | following little_gain         | unlikely to beat
 swarm overdue              | training  | training step_overdue         | much longer than those
 swarm overdue paused       | paused    | paused                        | Paused until 18:00.

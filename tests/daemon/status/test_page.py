@@ -23,6 +23,7 @@ from p2pdiloco_daemon.limits.files import ControlState, load_record
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
+from p2pdiloco_daemon.status.own_training import NodeNews
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
@@ -324,3 +325,27 @@ def test_the_owner_sees_a_member_under_its_invites_name(
     expect(page.locator("#members bdi, #accounts bdi")).to_have_text([shown, shown])
     expect(page.locator("#rounds")).to_contain_text(f"from \u2068{shown}\u2069 (3fKq9xZa)")
     assert ("bob" in page.locator("#events").inner_text()) == (invite == "bob")
+
+
+def test_the_page_of_train_shows_the_training_while_its_node_trains(
+    page: Page, node: Served
+) -> None:
+    reporter = first_peer().reporter
+    own = reporter.owner_view.own
+    for tokens, loss in [(0, 5), (0, 4), (500, 2), (500, float("nan")), (1000, 1.5)]:
+        own.take(NodeNews("", True, loss), tokens)
+    assert own.curve.points() == ((0, 5), (500, 3), (1000, 1.5))
+    html = shows(page, node, reporter.status())
+    expect(page.locator("#state")).to_have_text("Training")
+    assert "Training on this machine, with 1 other member." in html
+    assert "held out 2.500, training, on this machine 1.500" in html
+    assert page.locator("#chart path.training").get_attribute("d").count("L") == 2
+    own.take(NodeNews("paused", False, 1.5), 1000)
+    shows(page, node, reporter.status())
+    expect(page.locator("#state")).to_have_text("Following")
+
+
+def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Served) -> None:
+    run = replace(status().run, accuracy_name="exact match", scored_on="training-set")
+    assert "<dt>Training-set exact match</dt>" in shows(page, node, replace(status(), run=run))
+    expect(page.locator("#accuracy-title")).to_have_text("Training-set exact match")

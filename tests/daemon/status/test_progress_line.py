@@ -11,6 +11,7 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import line_of, send_losses, show_progress
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_view import status
@@ -47,7 +48,9 @@ def test_the_first_peer_shows_the_held_out_loss_and_the_speed() -> None:
 
 
 def test_the_first_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
-    line = line_of(first_peer().reporter.status(), "training loss 1.500 at step 3")
+    reporter = first_peer().reporter
+    reporter.owner_view.own.take(NodeNews(is_training=True), 0)
+    line = line_of(reporter.status(), "training loss 1.500 at step 3")
     assert line.startswith("Training: 25 %, ")
     assert " left, training loss 1.500 at step 3, held-out loss 2.500, " in line
 

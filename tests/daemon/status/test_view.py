@@ -77,7 +77,7 @@ rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.token
 rollouts.tokens_per_s rollouts.waiting
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
-run.id run.name run.scored_on run.task run.unit
+run.id run.name run.scored_on run.task run.unit run.accuracy_name run.accuracy_meaning
 sentence state directory traffic.upload_capacity_bytes_per_s
 findings[].advice findings[].cause findings[].detail findings[].headline findings[].label
 findings[].tone control.pause.cause control.pause.sentence control.pause.until control.problem
@@ -105,6 +105,7 @@ accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].n
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump
 evaluation.loss evaluation.problem num_accounts tokens_per_s
+speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem
 evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut
 evaluation.samples[].after.text evaluation.samples[].after.is_cut
@@ -123,6 +124,9 @@ OVERVIEW = whole_run.Overview(
         accuracy_curve=[(70, 0.5)],
         samples=[whole_run.Sample("2+2?", *[whole_run.Answer("4", is_cut=False)] * 2)],
     ),
+    speed_up=1.5,
+    training_loss=3.0,
+    training_curve=[(0, 4.0), (70, 3.0)],
     accounts=[whole_run.Account(peer="peer-b", name="birch")],
 )
 

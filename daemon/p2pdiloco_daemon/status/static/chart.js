@@ -40,6 +40,7 @@ const RUN_REWARD_CHART = {
   empty: "The curve begins with the first merges.",
 };
 
+const TRAIN_WORDS = { title: "Loss", training: "training, on this machine", empty: "The curve begins with the first merges." };
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
 
 /** Curves over steps; hover, touch or arrow keys read a point. */
@@ -65,7 +66,7 @@ export const chart = {
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
-    this.training = status.learning ? [] : known(status.loss_curve);
+    this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const mayStayEmpty = status.run.task === "script" || status.learner?.is_script;
     byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
@@ -230,6 +231,9 @@ export const accuracy = lowChart("accuracy", (status) => {
   const curve = status.overview?.evaluation.accuracy_curve ?? status.held_out_accuracy_curve;
   const points = known(curve).map(([at, value]) => [at, 100 * value]);
   const over = inUnit((status.overview ? RUN_CHART : LOSS_CHART).over, status.run);
+  const { scored_on: kind, accuracy_name: name, accuracy_meaning: meaning } = status.run;
+  setText("accuracy-title", `${kind[0].toUpperCase()}${kind.slice(1)} ${name}`);
+  setText("accuracy-why", `Higher is better: the share of the ${meaning}.`);
   const sum = `${points.at(-1)?.[1].toFixed(1)} %`;
   return points.length ? { points, sum, what: "Accuracy", unit: "percent", over, limit: 100 } : null;
 });
@@ -244,6 +248,7 @@ function precisionNote(all = []) {
 function wordsFor(status) {
   const { run, overview, learner } = status;
   const words = { ...(status.learning ? (overview ? RUN_REWARD_CHART : REWARD_CHART) : overview ? RUN_CHART : LOSS_CHART) };
+  if (overview?.training_curve.length) Object.assign(words, TRAIN_WORDS);
   if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
   if (run.scored_on === "training-set") {
     words.heldOut = "training set";

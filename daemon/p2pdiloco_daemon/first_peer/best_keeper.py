@@ -1,0 +1,66 @@
+"""Keeps the best model of a running first peer on disk, within the write budget."""
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_daemon.first_peer.best_model import (
+    ScoredModel,
+    describe_best,
+    read_best,
+    remove_best,
+    write_best,
+)
+from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+
+BEST = "best model"
+
+logger = logging.getLogger(__name__)
+
+
+class BestKeeper:
+    """The constructor reads the directory, and blocks."""
+
+    def __init__(self, directory: Path, storage: NodeStorage, budget_share: float) -> None:
+        self.scored = describe_best(directory)
+        self._directory, self._disk = directory, storage.disk
+        self._sizes = [fragment.size for fragment in storage.replica.fragments]
+        self._disk.set_budget(BEST, budget_share, 4 * sum(self._sizes))
+
+    async def keep(self, scored: ScoredModel, anchors: Sequence[Vector], at_once: bool) -> None:
+        """Replaces the model. Raises StoreError if the disk fails, and keeps the earlier one."""
+        write = partial(write_best, self._directory, scored, anchors)
+        await self._disk.write_or_defer(BEST, write, is_forced=at_once)
+        self.scored = scored
+
+    async def read(self) -> tuple[ScoredModel | None, Sequence[Vector]]:
+        """Returns score and weights, unless they are missing or damaged."""
+        await self._disk.write_now(BEST)
+        if self.scored:
+            with logging_store_errors():
+                return await self._disk.run(read_best, self._directory, self._sizes)
+        return None, ()
+
+    def drop_if_void(self, state: CoreState) -> None:
+        if self.scored and is_void(self.scored, state):
+            logger.warning("the best model is dropped, because it may contain a false merge")
+            self.scored = None
+            self._disk.cancel(BEST)
+            self._disk.save(BEST, remove_best, self._directory)
+
+
+def is_void(scored: ScoredModel, state: CoreState) -> bool:
+    """Whether a merge was proved false, and the run has left this model's lineage."""
+    if not any(accusation.proof for accusation in state.faulty.values()):
+        return False
+    for register in state.registers:
+        chain, version = register.chain, scored.versions[register.index]
+        if chain and version > chain.base and not register.pursuit:
+            record = chain.record(version)
+            if record is None or record.state_digest != scored.digests[register.index]:
+                return True
+    return False

@@ -1,0 +1,99 @@
+"""The first peer's stored scores, and what they tell the owner."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel
+from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, read_model
+from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
+from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
+
+_Curve = tuple[tuple[int, float], ...]
+
+
+class Scores(BaseModel, frozen=True):
+    newest: ScoredModel | None = None
+    curve: _Curve = ()
+    accuracy_curve: _Curve = ()
+    base: Measured | None = None
+    """The score before training, kept apart so that no thinning or rollback drops it."""
+    samples: tuple[Sample, ...] | None = None
+    """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
+    precisions: tuple[str, ...] = ()
+    """Those of all scores so far, in the order of their first use."""
+
+    def followed_by(self, scored: ScoredModel) -> "Scores":
+        return Scores(
+            newest=scored,
+            base=self.base,
+            precisions=self.precisions,
+            curve=_extended(self.curve, scored.tokens, scored.loss),
+            accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
+        )
+
+    def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
+        newest, base = self.newest, self.base
+        base = None if base and newest and base.precision != newest.precision else base
+        last = newest.precision if newest else None
+        start = ((0, base.loss),) if base else ()
+        accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
+        evaluation = Evaluation(
+            loss=newest.loss if newest else None,
+            accuracy=newest.accuracy if newest else None,
+            accuracy_curve=(*accuracy_start, *self.accuracy_curve),
+            base_loss=base.loss if base else None,
+            best_loss=best.loss if best else None,
+            best_tokens=best.tokens if best else None,
+            curve=(*start, *self.curve),
+            precisions=sorted(self.precisions, key=lambda each: each == last),
+            comparison=_comparison(base, newest, scale) if is_final and newest else None,
+            samples=(self.samples or ()) if is_final else (),
+        )
+        return _as_rewards(evaluation) if scale.is_reward else evaluation
+
+
+def read_scores(directory: Path) -> Scores:
+    return read_model(directory / SCORES_FILE, Scores) or Scores()
+
+
+def _as_rewards(losses: Evaluation) -> Evaluation:
+    of, best = Scale(is_reward=True).of, losses.best_loss
+    curve = [(tokens, of(loss)) for tokens, loss in losses.curve]
+    return replace(
+        losses,
+        loss=None,
+        base_loss=None,
+        best_loss=None,
+        curve=(),
+        reward=curve[-1][1] if curve else None,
+        best_reward=None if best is None else of(best),
+        reward_curve=curve,
+    )
+
+
+def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
+    what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
+    if base is None:
+        return f"{what}: {scale.of(final.loss):.4f} after training"
+    words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"
+    if base.accuracy is not None and final.accuracy is not None:
+        words += f"; {scale.accuracy_name}: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
+        if final.num_examples:
+            words += f", on {plural(final.num_examples, 'example')}"
+    if final.loss > base.loss:
+        words += f"; training has made the {scale.name} worse"
+    return words
+
+
+def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
+    """Appends a point, drops those that a rollback has undone, and thins a full curve."""
+    if value is None:
+        return points
+    curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
+    if len(curve) >= CURVE_POINTS_MAX:  # one place is the base's
+        del curve[min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])]
+    return tuple(curve)
