@@ -92,6 +92,7 @@ ENVIRONMENTS["reasoning-gym:NAME"] = "tasks.rl.environments.reasoning:create"
 TASKS: dict[str, TaskEntry] = {}
 TASKS["text"] = TaskEntry("tasks.text:TextTask", "text")
 TASKS["chat"] = TaskEntry("tasks.chat:ChatTask", "chat")
+TASKS["dpo"] = TaskEntry("tasks.dpo:DpoTask", "pairs")
 TASKS["vision"] = TaskEntry("tasks.vision:VisionTask", "images")
 TASKS["rl"] = TaskEntry("tasks.rl.task:RlTask", None)
 TASKS["script"] = TaskEntry("tasks.script:ScriptTask", None)

@@ -44,6 +44,10 @@ SPARE_TOKENS = 64
 """The last tokens before a cut may differ from those of the whole text, and are not used."""
 
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
+_CHOSEN_ONLY = (
+    "of preference pairs, only the chosen answer is learnt "
+    '(--task dpo, or task = "dpo", learns from both)'
+)
 _UNKNOWN = "some text becomes the tokenizer's unknown token"
 
 Tokens = npt.NDArray[np.int64]
@@ -147,6 +151,8 @@ class ChatEncoder:
     def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
         for record in records:
             self._report.num_characters += num_characters(record)
+            if record.rejected:
+                self._report.warn(_CHOSEN_ONLY, record.origin)
             if isinstance(record, Conversation):
                 try:
                     yield self._template.render(shortened(record, self._enough, self._cuts[-1]))
@@ -323,6 +329,8 @@ def _as_documents(
     records: Iterable[Record], template: ChatTemplate | None, report: DataReport, *, warn: bool
 ) -> Iterator[Document]:
     for record in records:
+        if record.rejected:
+            report.warn(_CHOSEN_ONLY, record.origin)
         if isinstance(record, Document):
             yield record
             continue

@@ -274,7 +274,7 @@ def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
 
 def _bounded(records: Iterable[Record]) -> Iterator[Record]:
     for record in records:
-        if isinstance(record, Document):
+        if isinstance(record, Document) and not record.rejected:
             yield from document_pieces([record.text], record.origin)
         else:
             yield record

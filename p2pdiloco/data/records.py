@@ -40,6 +40,8 @@ class Document:
     """File and row, as a message names them."""
     is_first: bool = True
     is_last: bool = True
+    rejected: "Record | str | None" = None
+    """As in `Conversation`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,8 @@ class Conversation:
     """Indexes of assistant messages that are not learnt, such as those inside a prompt."""
     context_parts: dict[int, tuple[Piece, ...]] = field(default_factory=dict)
     """For each assistant message that is learnt only in part: all its pieces, reasoning first."""
+    rejected: "Record | str | None" = None
+    """Of a preference pair: the side that was not chosen, or why that cannot be read."""
 
 
 Record = Document | Conversation

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 from functools import lru_cache
 
 from pydantic import JsonValue
@@ -151,7 +152,9 @@ class RowConverter:
                 f"used; correct or remove them. The first is {first}"
             )
 
-    def _record(self, row: JsonValue | RowError, origin: str) -> Record:
+    def _record(
+        self, row: JsonValue | RowError, origin: str, *, is_rejected: bool = False
+    ) -> Record:
         cells = self._cells(row)
         shape = self._shapes.of_row(cells)
         may_be_text = shape == (self._shapes.text,) or (shape[0] in _CHOSEN and len(shape) == 1)
@@ -159,11 +162,12 @@ class RowConverter:
         used = shape if is_text else (*shape, *self._extras(cells, shape))
         others = {name: value for name, value in cells.items() if name not in used}
         marks = self._marks(others, is_classified=is_text or bool(CLASS_NAME.fullmatch(shape[-1])))
-        self._describe(cells, used, marks)
+        is_pair = _is_pair(cells, shape)
+        rivals = [name for name in _REJECTED if is_pair and not is_blank(cells.get(name))][:1]
+        self._describe(cells, (*used, *rivals), marks)
         if against := [name for name, is_learnt in marks.items() if not is_learnt]:
             what = "its answer as undesirable" if against[0] in VERDICTS else "it not to be learnt"
             raise NothingToLearnError(f"column {against[0]} marks {what}")
-        is_pair = _is_pair(cells, shape)
         others = {
             name: value
             for name, value in others.items()
@@ -182,8 +186,10 @@ class RowConverter:
             system = self._shapes.system
             record, warnings = read_conversation(content, shape, origin, system, is_pair=is_pair)
             warnings += _unused_columns(others, record)
+        if is_rejected:
+            return record
         if is_pair:
-            warnings.append(f"of preference pairs, only the answer in column {shape[-1]} is learnt")
+            record = replace(record, rejected=self._rejected(cells, shape[-1], rivals, origin))
         for warning in dict.fromkeys(warnings):
             self._report.warn(warning, origin)
         return record
@@ -196,6 +202,15 @@ class RowConverter:
         if is_classified or (self._has_classes and str(label).isdecimal()):
             cells = {name: value for name, value in cells.items() if name != "label"}
         return read_marks(cells)
+
+    def _rejected(self, cells: Cells, chosen: str, rivals: list[str], origin: str) -> Record | str:
+        """Reads the row with the other answer. Only some tasks need it, so a fault is returned."""
+        if not rivals:
+            return "the rejected answer is missing or empty"
+        try:
+            return self._record(cells | {chosen: cells[rivals[0]]}, origin, is_rejected=True)
+        except RowError as error:
+            return f"with column {rivals[0]} in place of {chosen}: {error}"
 
     def _cells(self, row: JsonValue | RowError) -> Cells:
         if isinstance(row, RowError):

@@ -5,8 +5,8 @@ members' changes, which is of second order at a short H; with A frozen there is 
 """
 
 import re
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -89,18 +89,24 @@ def add_adapter(
     return adapted
 
 
-@contextmanager
-def without_adapter(model: PreTrainedModel) -> Iterator[None]:
+def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:
     """Puts the base's own layers back for the block."""
     modules = ((name, each) for name, each in model.named_modules() if "base_layer" not in name)
     adapted = {name: each for name, each in modules if hasattr(each, "get_base_layer")}
-    for name, layer in adapted.items():
-        model.set_submodule(name, layer.get_base_layer())
+    return with_modules(model, {name: each.get_base_layer() for name, each in adapted.items()})
+
+
+@contextmanager
+def with_modules(model: PreTrainedModel, modules: Mapping[str, torch.nn.Module]) -> Iterator[None]:
+    """Replaces the modules of these names for the block."""
+    own = {name: model.get_submodule(name) for name in modules}
+    for name, module in modules.items():
+        model.set_submodule(name, module)
     try:
         yield
     finally:
-        for name, layer in adapted.items():
-            model.set_submodule(name, layer)
+        for name, module in own.items():
+            model.set_submodule(name, module)
 
 
 def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:

@@ -20,6 +20,7 @@ from p2pdiloco.models.adapters import a_matrices, add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
+from p2pdiloco.models.reference import save_reference
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
@@ -84,6 +85,7 @@ def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> No
     files.model.mkdir(parents=True, exist_ok=True)
     model.generation_config.to_json_file(files.model / _GENERATION)
     save_fixed(_fixed_tensors(model, spec), files)
+    save_reference(model, spec, files)
 
 
 def rebuild_model(

@@ -66,6 +66,7 @@ def release_warning(draft: RunSpec) -> str | None:
 def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
     """Returns a sentence if the learning rate is likely to make a pretrained model worse."""
     usual = fine_tuning_rate(None if spec.rl else width, has_adapter=spec.adapter is not None)
+    usual /= spec.traits.rate_divisor
     if spec.model.checkpoint is None or spec.inner.learning_rate < HARMFUL_RATE_FACTOR * usual:
         return None
     return (

@@ -114,6 +114,8 @@ def _unread(run: RunSpec) -> set[str]:
         keys |= {"model.module", "limits.max_step_tokens"}
     if run.task_code:
         keys |= {"rl.environment", "data.source", "data.paths", "data.dataset"}
+    if not run.traits.has_reference:
+        keys |= {"inner.dpo_beta"}
     if not run.shares_data:
         keys |= {"data.eval_paths"}
     return keys | {"protocol_version"}

@@ -82,6 +82,13 @@ def sequence_length_for(config: Mapping[str, object]) -> int:
     return SEQUENCE_LENGTH
 
 
+def for_task(draft: RunSpec, task: str | None) -> RunSpec:
+    """Gives a draft of `fine_tuning` the learning rate of this task."""
+    rate = float(f"{draft.inner.learning_rate / task_traits(task).rate_divisor:g}")
+    inner = draft.inner.model_copy(update={"learning_rate": rate})
+    return draft.model_copy(update={"task": task, "inner": inner})
+
+
 def for_images(draft: RunSpec) -> RunSpec:
     """Turns a draft of `fine_tuning` into one for the task vision."""
     data = DataSpec(**draft.data.model_dump(exclude_unset=True, exclude={"sequence_length"}))

@@ -72,6 +72,7 @@ def _quorum_recipe(draft: RunSpec) -> Recipe:
         return script()
     if model.checkpoint:
         base = lora_fine_tuning() if draft.adapter else full_fine_tuning()
+        base["inner.learning_rate"] /= draft.traits.rate_divisor
         return vision_fine_tuning(base) if is_vision else base
     if is_vision:
         return vit() if is_vit(model) else vision()

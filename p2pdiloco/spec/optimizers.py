@@ -22,6 +22,8 @@ class InnerSpec(Section):
     """AdamW's peak, reached after the warm-up."""
     betas: tuple[Share, Share] = (0.9, 0.95)
     """Decay of Adam's first and second moment."""
+    dpo_beta: float = added(0.1, gt=0, le=100)
+    """In the task dpo: the higher it is, the closer the model stays to the one it began as."""
     weight_decay: float = Field(default=0.1, ge=0, le=1)
     """Decoupled from the gradient; matrices only."""
     warmup_steps: int = Field(default=20, ge=0)

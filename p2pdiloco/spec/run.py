@@ -72,7 +72,8 @@ class RunSpec(Section):
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
     task: registry.DataTaskName | None = added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations;
-    `vision`: classify images. Left out, it is text or chat, as the data suggests."""
+    `dpo`: prefer the chosen answers of pairs; `vision`: classify images. Left out, it is text or
+    chat, as the data suggests."""
     model: ModelSpec = ModelSpec(preset="tiny")
     adapter: AdapterSpec | None = added(None)
     data: DataSpec = DataSpec()
@@ -190,6 +191,17 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
+    def _reference_fits(self) -> Self:
+        if self.traits.has_reference and not self.adapter:
+            raise ValueError(
+                f"the task {self.task_name} needs a pretrained model and an adapter, below which "
+                "the base is its reference; use --model with --adapter lora, or add [adapter]"
+            )
+        if self.inner.dpo_beta != InnerSpec().dpo_beta and not self.traits.has_reference:
+            raise ValueError('inner.dpo_beta needs task = "dpo"; remove the key')
+        return self
+
+    @model_validator(mode="after")
     def _epochs_are_known(self) -> Self:
         if self.end.epochs and not self.shares_data:
             why = "an rl run has no data" if self.rl else "the size of the members' data is unknown"
@@ -289,10 +301,10 @@ class RunSpec(Section):
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the rules, the batch, the start and the trend need."""
+        """The protocol that the task, the rules, the batch, the start and the trend need."""
         if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
             return RULES_PROTOCOL_VERSIONS["0.5"]
-        version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
+        version = RULES_PROTOCOL_VERSIONS["0.5" if self.traits.has_reference else self.sync.rules]
         start = self.adapter and self.adapter.start
         has_newer_key = self.sync.wait_for or self.outer.trend_decay or start
         if version > PROTOCOL_VERSION or not has_newer_key:

@@ -21,6 +21,10 @@ class TaskTraits:
     """Whether examples stay whole and have a mask of targets. Else they are joined into windows."""
     num_sequences: int = 1
     """The sequences in one example, of up to `data.sequence_length` tokens each."""
+    has_reference: bool = False
+    """Whether the loss compares the model with the one that the run began with."""
+    rate_divisor: int = 1
+    """How many times lower the usual learning rate is than that of other fine-tuning."""
     unit: Literal["token", "image"] = "token"
     """The unit in which the run counts its work."""
     has_sequences: bool = True
@@ -29,6 +33,8 @@ class TaskTraits:
     """The keys of [data] that belong to other tasks."""
     pipeline_tag: str | None = "text-generation"
     """The model's use, as the Hugging Face hub names it."""
+    loss_per: str = "token"
+    """The loss is in nats per this."""
     accuracy_name: str = "exact match"
     """What the result and the page call `Score.accuracy`, if a score has one."""
     accuracy_meaning: str = "answers that the model gives word for word"
@@ -64,11 +70,23 @@ class TaskTraits:
 TRAITS = {
     "text": TaskTraits(encoder="data.examples:TextEncoder"),
     "chat": TaskTraits(encoder="data.examples:ChatEncoder", marks_answers=True),
+    "pairs": TaskTraits(
+        encoder="data.pairs:PairEncoder",
+        marks_answers=True,
+        num_sequences=2,
+        has_reference=True,
+        loss_per="pair",
+        accuracy_name="preference accuracy",
+        accuracy_meaning="pairs in which the chosen answer has gained on the rejected one",
+        rate_divisor=10,  # the ratio of TRL's rates for adapters
+        directions_agree=False,  # as for a classifier
+    ),
     "images": TaskTraits(
         unit="image",
         has_sequences=False,
         foreign_data_keys=TEXT_KEYS,
         pipeline_tag="image-classification",
+        loss_per="image",
         accuracy_name="accuracy",
         accuracy_meaning="examples that get the right class",
         directions_agree=False,  # a fitted classifier follows the few images that it gets wrong

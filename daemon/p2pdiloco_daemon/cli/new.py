@@ -13,7 +13,7 @@ from typing import Any, get_args
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.draft_text import draft_text
-from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, new_model
+from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, for_task, new_model
 from p2pdiloco.registry import DATA_TASKS
 from p2pdiloco.spec import (
     VISION_PRESETS,
@@ -135,7 +135,8 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
     parser.add_argument(
         "--task",
         choices=(*DATA_TASKS, "rl"),
-        help="what to learn; rl learns from the rewards in --code (default: as the data suggests)",
+        help="what to learn; dpo learns from preference pairs, and rl from the rewards in --code "
+        "(default: as the data suggests)",
     )
     _add_rl_options(parser)
     _add_end_options(parser)
@@ -282,6 +283,8 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
     if adapter and model is None:
         raise UserError("--adapter needs --model, the pretrained model to adapt")
+    if task_traits(task).has_reference and not adapter:
+        raise UserError(f"--task {task} needs --model and --adapter lora")
     if task is None and suggests_vision(arguments.data, model, preset):
         task = "vision"
     if task_traits(task).classifies_images:
@@ -289,7 +292,7 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
     elif preset in VISION_PRESETS:
         raise UserError(f"--preset {preset} classifies images; use it with --task vision")
     elif model is not None:
-        draft = pretrained_draft(name, model, data, adapter, base)
+        draft = for_task(pretrained_draft(name, model, data, adapter, base), task)
     else:
         draft = new_model(name, preset, data, task)
     return draft.model_copy(update={"task": task})

@@ -59,7 +59,7 @@ class Scale(NamedTuple):
     @classmethod
     def of_run(cls, spec: RunSpec) -> "Scale":
         traits = spec.traits
-        return cls(traits.rolls_out, scored_on(spec), traits.accuracy_name, traits.unit)
+        return cls(traits.rolls_out, scored_on(spec), traits.accuracy_name, traits.loss_per)
 
     @property
     def title(self) -> str:

@@ -32,6 +32,7 @@ NEW_MODELS: dict[str, Keys] = {
 KINDS = NEW_MODELS | {
     "full": PRETRAINED,
     "lora": LORA,
+    "dpo": LORA | {"task": "dpo"},
     "vision lora": LORA | IMAGES,
     "rl lora": LORA | {"rl.code": "rewards.py"},
     "lora gossip": LORA | {"sync.strategy": "gossip"},
@@ -115,6 +116,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
     of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     tunable -= {"inner.batch_divisor"} if kind.startswith(("rl", "script")) else set()
+    tunable -= {"inner.dpo_beta"} if kind != "dpo" else set()
     assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
 
 

@@ -1,0 +1,81 @@
+"""The task `dpo`: prefer the chosen answer of a pair to the rejected one (docs/how-to/dpo.md).
+
+Direct preference optimization, arXiv 2305.18290, eq. 7. `data/pairs.py` makes the examples.
+
+Shapes: P pairs.
+"""
+
+import math
+from collections.abc import Sequence
+from itertools import chain
+
+import torch
+from torch import Tensor
+from torch.nn.functional import logsigmoid
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.learn.cross_entropy import head_of
+from p2pdiloco.learn.evaluate import evaluating
+from p2pdiloco.learn.loss import Objective, mean_losses
+from p2pdiloco.learn.packing import Row
+from p2pdiloco.models.reference import Reference
+from p2pdiloco.tasks.base import Score
+from p2pdiloco.tasks.chat import ChatTask
+
+SCORE_PAIRS = 32
+"""Held-out pairs that a learner scores between two steps: about the work of five batches."""
+
+
+class Preference(Objective):
+    """The mean over pairs of -log sigmoid(margin)."""
+
+    def __init__(self, model: PreTrainedModel, reference: Reference, beta: float) -> None:
+        super().__init__(model)
+        self._reference, self._beta = reference, beta
+        for name, module in model.named_modules():  # the reference has none, so it is only noise
+            if isinstance(module, torch.nn.Dropout) and "lora_dropout" not in name:
+                module.p = 0.0
+
+    def loss(self, rows: Sequence[Row]) -> Tensor:
+        margins_p, balancing = self.margins(rows)
+        return balancing - logsigmoid(margins_p).mean()
+
+    def weight(self, example: Example) -> int:
+        return 1
+
+    def margins(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
+        """Returns the chosen answers' rewards less the rejected ones', and the balancing loss."""
+        head_of(self.model)  # FSDP2 must find the trained modules in its first pass
+        with evaluating(self.model), self._reference.in_place():
+            first_p, _ = self.log_odds(rows)
+        now_p, balancing = self.log_odds(rows)
+        return self._beta * (now_p - first_p), balancing
+
+    def log_odds(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
+        """Returns log p(chosen) - log p(rejected), and the balancing loss."""
+        sides = [[pair.sequences(2)[side] for pair in row] for side in (0, 1) for row in rows]
+        counts = [each.num_targets for each in chain(*sides)]
+        means, balancing = mean_losses(self.model, self.collate(sides), counts)
+        nats = torch.stack([mean * count for mean, count in zip(means, counts, strict=True)])
+        chosen_p, rejected_p = nats.chunk(2)
+        return rejected_p - chosen_p, balancing
+
+
+class DpoTask(ChatTask):
+    """Its loss is in nats per pair, and begins at log 2."""
+
+    def objective(self, model: PreTrainedModel) -> Preference:
+        return Preference(model, Reference(model, self.spec, self.files), self.spec.inner.dpo_beta)
+
+    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
+        """The accuracy is the share of positive margins, and a tie counts half."""
+        pairs = self.held_out if thorough else self.held_out[:SCORE_PAIRS]
+        objective = self.objective(model)
+        with evaluating(model):
+            margins_p = torch.cat([objective.margins([[pair]])[0] for pair in pairs])
+        accuracy = (1 + margins_p.sign().mean().item()) / 2
+        return Score(-logsigmoid(margins_p).mean().item(), math.nan, accuracy, len(pairs))
+
+    def stored_examples(self) -> Sequence[Example]:
+        return [pair.sequences(2)[0] for pair in super().stored_examples()]
