@@ -53,6 +53,8 @@ class Features:
     """The bound on lone work rises after ten minutes, and the owner's node has none."""
     always_fills_links: bool
     """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
+    exports_best: bool
+    """An earlier model with a clearly lower held-out loss is exported in place of the final one."""
 
 
 @cache
@@ -79,4 +81,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         vouches_for_siblings=protocol >= 9,
         speeds_may_rise=protocol >= 9,
         always_fills_links=plans_rounds and since("0.5"),
+        exports_best=since("0.5") or protocol >= 9,
     )

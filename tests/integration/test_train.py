@@ -1,5 +1,6 @@
 """`p2pdiloco train` takes a run from its data to the exported model, across a kill."""
 
+import json
 import os
 import pty
 import re
@@ -140,3 +141,30 @@ def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
             said += os.read(keyboard, 1 << 16)
         assert owner.wait(PATIENCE_S) == 0
     assert (tmp_path / "sums-model" / "model.safetensors").exists()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_a_run_that_overfits_stops_early_and_exports_its_best_model(tmp_path: Path) -> None:
+    """The held-out answers contradict the trained ones, so their loss rises."""
+    more = ["--eval-data", str(tmp_path / "other.jsonl"), "--adapter", "none", "--lr", "1e-4"]
+    words = command(tmp_path, *more, "--end-tokens", "20k", "--patience", "1")
+    for name, answer in {"chats": "yes", "other": "zqxj"}.items():
+        rows = (json.dumps({"question": f"{name} {n}?", "answer": answer}) for n in range(20))
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
+    with ExitStack() as stack:
+        owner = started(stack, tmp_path, "owner", words)
+        status = owner.until("a curve", lambda s: len(s["overview"]["training_curve"]) > 2)
+        assert owner.process.wait(600) == 0, owner.words()
+    for told in ("stopping early", "was clearly better", "; exact match: 0.0% before"):
+        assert told in owner.words()
+    for which in ("best", "newest"):
+        assert (
+            main(["export", str(tmp_path / which), f"--{which}", "--from", status["directory"]])
+            == 0
+        )
+    ours, best, newest = (
+        (tmp_path / name / "model.safetensors").read_bytes()
+        for name in ("sums-model", "best", "newest")
+    )
+    assert ours == best != newest

@@ -141,6 +141,13 @@ def add_peer_options(parser: argparse._ActionsContainer) -> None:
         action="store_true",
         help="do not measure the held-out loss, and so keep no best model",
     )
+    parser.add_argument(
+        "--patience",
+        type=count_of("scores"),
+        metavar="N",
+        help="early stopping: end the run for good after N held-out scores without a new best, "
+        "counting at most one in each 5%% of the run (default: train to the end)",
+    )
     add_forget_option(parser, KEPT_BY_FIRST_PEER)
 
 
@@ -202,6 +209,11 @@ def _settle_options(arguments: argparse.Namespace) -> None:
         require_free("127.0.0.1", arguments.status_port, "--status-port")
     announced_addresses(arguments.announce)
     _tickets(arguments.relay)
+    if arguments.patience and (arguments.no_evaluate or arguments.no_follow):
+        raise UserError(
+            "--patience needs the scores that --no-evaluate and --no-follow turn off; leave one "
+            "out, or take it back with --forget"
+        )
 
 
 def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
@@ -259,6 +271,7 @@ def _options(
         status_ports=(PAGE_PORT, 0) if arguments.status_port is None else (arguments.status_port,),
         follows=not arguments.no_follow,
         evaluates=not arguments.no_evaluate,
+        patience=arguments.patience,
         node_directory=own_node,
         supervisor_fd=arguments.supervisor_fd,
         outlasts=arguments.outlast and arguments.supervisor_fd is not None,

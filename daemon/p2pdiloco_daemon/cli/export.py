@@ -23,6 +23,7 @@ from p2pdiloco_daemon.cli.local_runs import (
 )
 from p2pdiloco_daemon.cli.sample import classifies_images
 from p2pdiloco_daemon.first_peer.best_model import best_path
+from p2pdiloco_daemon.first_peer.scores import read_scores
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
@@ -60,7 +61,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--newest",
         action="store_true",
-        help="write the newest merged model, even if the node keeps an average",
+        help="write the newest merged model, even if there is an average or a better one",
     )
     which.add_argument(
         "--best",
@@ -111,6 +112,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_free_directory(arguments.directory)
     source = _saved_source(local, arguments)
     node = source.directory
+    arguments.best = arguments.best or (not arguments.newest and _turns_to_best(source, local))
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
@@ -311,6 +313,17 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     for peer in [named] if named else local.peers:
         _ask_to_save(peer.directory)
     return named or newest_peer(local)
+
+
+def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
+    """Whether the run has ended with a model that this peer's best one replaces. Says so."""
+    beaten = read_scores(source.directory).beaten
+    if not (beaten and best_path(source.directory).exists()):
+        return False
+    last = standing_of(source, local)
+    if is_beaten := last.is_at_end and beaten == (last.epoch, last.num_merges):
+        print("an earlier model scored clearly better, so it is written; --newest writes the last")
+    return is_beaten
 
 
 def _require_model(node: Path, best: bool) -> None:

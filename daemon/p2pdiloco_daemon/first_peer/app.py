@@ -62,6 +62,8 @@ async def _serve(
             peer.status.page_url = page_url = await _open_page(peer, stack)
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
+        if options.patience and (observer is None or observer.why_unscored):
+            duties.append("warning: --patience has no effect, since this peer scores nothing")
         addresses, watcher = InviteAddresses(peer), OrderWatcher(peer, observer)
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))

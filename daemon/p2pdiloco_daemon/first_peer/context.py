@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pdiloco.protocol.orders import OrderBody
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
@@ -32,6 +33,8 @@ class FirstPeerOptions:
     """The page takes the first one that is free."""
     follows: bool = True
     evaluates: bool = True
+    patience: int | None = None
+    """The scores without a new best after which it ends the run."""
     supervisor_fd: int | None = None
     """See `stop_signals`."""
     outlasts: bool = False
@@ -50,6 +53,11 @@ class FirstPeerOptions:
     @property
     def export_command(self) -> str:
         return export_command(self.directory)
+
+    def issue(self, order: OrderBody) -> None:
+        """Signs an order as the owner's commands do. This blocks, and raises StoreError."""
+        with (files := self.owner_files).locked():
+            files.issue(files.orders(), self.owner, order)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
@@ -35,6 +36,8 @@ DUTY_CYCLE = 0.03
 that learner a part of `learner.loop.EVALUATION_SHARE_MAX` for its own."""
 PAUSE_MIN_S = 60.0
 """The shortest time between two scores, and before the first."""
+PAUSE_SHARE = 0.1
+"""A learner may score sooner once this share of the run is merged, so a short run has a curve."""
 LOOK_S = 1.0
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
@@ -82,14 +85,43 @@ class Evaluator:
         states = self._unscored()
         return not states or _digests(states) == self._failed
 
+    @property
+    def num_scores_since_best(self) -> int:
+        scored_at, end = (tokens for tokens, _ in self._scores.curve), self._node.state.end_tokens
+        return scores_since(self.best.tokens, scored_at, end) if self.best else 0
+
     def status(self) -> Evaluation:
         is_final = self._is_finished and self._is_scored(self._held())
         return replace(
             self._scores.status(self.best, self._scale, is_final),
             problem=self.problem,
             jump=self._jump(),
+            earlier_model=self._earlier_model(),
             comparison_problem=self._comparison_problem,
         )
+
+    def _earlier_model(self) -> str | None:
+        best, scale = self.best, self._scale
+        if not (best and self._is_finished and self._scores.beaten == self._place(self._held())):
+            return None
+        score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
+        share = best.tokens / max(1, self._node.strategy.tokens_merged)
+        return f"the model at {share:.0%} of the run was clearly better ({score}), and is exported"
+
+    def _place(self, states: Sequence[FragmentState]) -> tuple[int, int]:
+        return self._node.state.epoch, sum(state.version for state in states)
+
+    def _compare_with_best(self, states: Sequence[FragmentState], last: Measured) -> None:
+        """Notes for `export` if the best model beats this one. A reward is too noisy for that, and
+        a model from before a rollback may be what the owner has undone."""
+        best, state = self.best, self._node.state
+        if not (best and best.epoch == state.epoch and state.config.features.exports_best):
+            return
+        if not self._scale.is_reward and is_clearly_better(
+            best.loss, best.accuracy, last.loss, last.accuracy
+        ):
+            self._scores = self._scores.model_copy(update={"beaten": self._place(states)})
+            self._storage.disk.save("scores", write_model, self._path, self._scores)
 
     def _jump(self) -> LossJump | None:
         kept, newest = self._retention.best if self._retention else None, self._scores.newest
@@ -112,6 +144,7 @@ class Evaluator:
         learner trains first, and scores the base along with the first model."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
+        earned_at, tried_tokens = now(), self._node.strategy.tokens_merged
         awaits_base = self._scores.base is None
         while True:
             await asyncio.sleep(LOOK_S)
@@ -126,14 +159,18 @@ class Evaluator:
             if uses_learner() and not self._node.strategy.tokens_merged:
                 due_at = now() + PAUSE_MIN_S
             is_final = self._is_finished and not self.is_up_to_date
-            is_due = now() >= due_at and self._node.condition is not Condition.FINISHING
+            tokens, end = self._node.strategy.tokens_merged, self._node.state.end_tokens or math.inf
+            is_far_on = uses_learner() and tokens >= tried_tokens + PAUSE_SHARE * end
+            is_due = now() >= due_at or (is_far_on and now() >= earned_at)
+            is_due = is_due and self._node.condition is not Condition.FINISHING
             states = self._unscored()
             is_due = is_due and (self._average is None or self._average.can_add(states))
             is_due = is_due and (self._retention is None or self._retention.candidate() is not None)
             if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
-                due_at = max(now() + PAUSE_MIN_S, started + (now() - started) / DUTY_CYCLE)
+                earned_at, tried_tokens = started + (now() - started) / DUTY_CYCLE, tokens
+                due_at = max(now() + PAUSE_MIN_S, earned_at)
             elif awaits_base and not uses_learner() and self._is_under_way():
                 awaits_base = False  # after a failure, it goes with the next model
                 await self._evaluate_base(score)
@@ -212,6 +249,7 @@ class Evaluator:
             await self._rescore_in(findings.merged.precision, score)
             if not math.isfinite(loss):
                 self._diverged_in = epoch
+                self._compare_with_best(states, findings.merged)
                 raise UserError(f"its loss is {loss}")
             scored = ScoredModel(
                 versions=versions,
@@ -235,9 +273,11 @@ class Evaluator:
             scores = scores.model_copy(update={"samples": findings.samples})
         self._diverged_in, self.problem, self._compared = None, None, digests if is_final else ()
         self._keep(scores, tokens, findings.merged)
+        self._compare_with_best(states, findings.merged)
         assert self.best
         words, best = self._scale.words(loss), self._scale.of(self.best.loss)
-        logger.info("%s at %d tokens; best %.4f", words, tokens, best)
+        accuracy = self._scale.and_accuracy(scored.accuracy)
+        logger.info("%s%s at %d tokens; best %.4f", words, accuracy, tokens, best)
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 

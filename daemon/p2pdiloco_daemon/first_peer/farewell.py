@@ -81,7 +81,10 @@ def _models(options: FirstPeerOptions, scores: Evaluation) -> list[str]:
     is_scored = last is not None and not scores.problem
     score = f" ({scale.title} {last:.4f}{scale.and_accuracy(scores.accuracy)})" if is_scored else ""
     lines = [] if options.exports else [f"the final model{score}: {command}"]
-    if top is not None and top != last:
+    if scores.earlier_model:
+        how = "" if options.exports else f": {command}"
+        lines = [f"{scores.earlier_model}{how}", f"the final model{score}: {command} --newest"]
+    elif top is not None and top != last:
         best = f"{top:.4f}, at {scores.best_tokens:,} {unit}s"
         lines.append(f"the best model ({best}): {command} --best")
     if not options.exports:

@@ -15,7 +15,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Order, targets_of
+from p2pdiloco.protocol.orders import Finish, Order, targets_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -42,11 +42,13 @@ from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.status.workers import Episode
 from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
@@ -185,6 +187,8 @@ class Observer:
                 must_wait=lambda: learner.presence is Presence.EXPECTED,
                 uses_learner=lambda: learner.presence is Presence.READY,
             )
+            if patience := self._peer.options.patience:
+                background["early stopping"] = self._stop_early(patience)
         return background
 
     def invite_name_of(self, peer: PeerId) -> str | None:
@@ -212,6 +216,18 @@ class Observer:
                     scalars["loss/training"] = self.own.loss
                 disk.save("curves", self._curves.add, tokens, scalars)
                 written = tokens
+
+    async def _stop_early(self, patience: int) -> None:
+        """Orders the end once. It waits for a new score, so that an extended run gets a try."""
+        options, seen = self._peer.options, self._evaluator.num_scores_since_best
+        while True:
+            await asyncio.sleep(LOOK_S)
+            before, seen = seen, self._evaluator.num_scores_since_best
+            if seen > before and seen >= patience and not self.shell.node.state.is_ending:
+                with logging_store_errors():
+                    await asyncio.to_thread(options.issue, Finish())
+                    logger.warning("stopping early: no new best in %s", plural(seen, "score"))
+                    await asyncio.Event().wait()
 
     async def _tell_of_wait(self) -> None:
         """Says for whom the end waits. The first peer logs no notes, and a live line is cut."""

@@ -117,7 +117,7 @@ async def _order_at_enter(
         loop.remove_reader(_STDIN)
     if entered.is_set() and _clear_input() and waits():
         with logging_store_errors():
-            await asyncio.to_thread(_issue, options, order)
+            await asyncio.to_thread(options.issue, order)
 
 
 def _clear_input() -> bool:
@@ -127,11 +127,6 @@ def _clear_input() -> bool:
             termios.tcflush(_STDIN, termios.TCIFLUSH)
             return True
     return False
-
-
-def _issue(options: FirstPeerOptions, order: OrderBody) -> None:
-    with (files := options.owner_files).locked():
-        files.issue(files.orders(), options.owner, order)
 
 
 async def _members_gone(observer: Observer) -> None:

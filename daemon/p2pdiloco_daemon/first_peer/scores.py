@@ -25,6 +25,8 @@ class Scores(BaseModel, frozen=True):
     """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
     precisions: tuple[str, ...] = ()
     """Those of all scores so far, in the order of their first use."""
+    beaten: tuple[int, int] | None = None
+    """The epoch and the merges of the model scored last, if the best one is to replace it."""
 
     def followed_by(self, scored: ScoredModel) -> "Scores":
         return Scores(

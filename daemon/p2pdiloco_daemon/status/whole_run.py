@@ -198,6 +198,8 @@ class Evaluation:
     jump: LossJump | None = None
     comparison: str | None = None
     """The loss before and after training, for people. Like `samples`, only once it has ended."""
+    earlier_model: str | None = None
+    """Says which model is exported, if that is not the final one."""
     samples: Sequence[Sample] = ()
     comparison_problem: str | None = None
     """Why the loss before training or the samples are missing."""

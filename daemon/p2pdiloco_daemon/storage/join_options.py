@@ -22,6 +22,7 @@ KEPT = (
 
 KEPT_BY_FIRST_PEER = (
     *("listen", "port", "announce", "relay", "status_port", "no_evaluate", "no_follow", "no_upnp"),
+    "patience",
 )
 """The options of `bootstrap` that are saved."""
 

@@ -12,7 +12,9 @@ from p2pdiloco_daemon.cli.local_runs import run_of
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export import checkpoint
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path
+from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry
+from p2pdiloco_daemon.first_peer.scores import Scores
 from p2pdiloco_daemon.storage.files import lock_directory
 
 pytestmark = pytest.mark.usefixtures("data")
@@ -112,3 +114,27 @@ def test_export_names_its_run_and_warns(
     assert "warning: this is not the final model of the run (40 %" in err
     assert main(["export", str(tmp_path / "out"), "--run", "monday"]) == 0
     assert capsys.readouterr().err == f"run {monday}\n"
+
+
+@pytest.mark.parametrize(
+    ("merges", "beaten", "flags", "is_best"),
+    [(10, 10, [], True), (10, 10, ["--newest"], False), (10, 9, [], False), (4, 4, [], False)],
+)
+def test_export_takes_the_best_model_only_for_a_final_one_that_it_has_beaten(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    merges: int,
+    beaten: int,
+    flags: list[str],
+    is_best: bool,
+) -> None:
+    def export(*_: object, best: bool, **__: object) -> checkpoint.Exported:
+        assert best == is_best
+        return checkpoint.Exported((4,), is_state_dict=True)
+
+    best_path(first_peer := SavedRun.named("a").first_peer(merges)).touch()
+    write_model(first_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
+    monkeypatch.setattr(checkpoint, "export_checkpoint", export)
+    assert main(["export", str(tmp_path / "out"), *flags]) == 0
+    assert ("an earlier model" in capsys.readouterr().out) == is_best

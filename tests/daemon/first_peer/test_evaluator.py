@@ -15,6 +15,7 @@ from inline_disk import InlineDisk
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.features import features_of
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.merge import Vector
@@ -46,6 +47,8 @@ class Run:
             condition=Condition.FOLLOWING,
             strategy=SimpleNamespace(tokens_merged=0),
             state=SimpleNamespace(
+                config=SimpleNamespace(features=features_of(9, "0.5")),
+                end_tokens=None,
                 faulty={},
                 epoch=0,
                 registers=[FragmentProgress(0, Chain(0, ""))],
@@ -335,3 +338,46 @@ def test_the_owners_learner_trains_first_and_the_result_still_has_the_base(run: 
     status = run.follow([2]).status()
     assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
     assert status.samples == SAMPLES
+
+
+@pytest.mark.parametrize(
+    ("last", "kind", "is_beaten"),
+    [
+        *((last, "new", True) for last in (2.25, float("nan"), float("inf"))),
+        *((last, "new", False) for last in (1.5, 2.03)),
+        *((3, kind, False) for kind in ("of 0.4", "rl", "rolled back")),
+    ],
+)
+def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
+    run: Run, last: float, kind: str, is_beaten: bool
+) -> None:
+    run.scale = Scale(is_reward=kind == "rl")
+    if kind == "of 0.4":
+        run.node.state.config.features = features_of(8, "0.4")
+    assert run.follow([3, 2, 4], every_s=400).status().earlier_model is None
+    run.node.condition, run.node.state.epoch = Condition.FINISHED, int(kind == "rolled back")
+    run.follow([last])
+    words = run.follow([None]).status().earlier_model or ""
+    assert ("at 50% of the run was clearly better (held-out loss 2.0000)" in words) == is_beaten
+    assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
+
+
+def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None:
+    assert [run.follow([loss]).num_scores_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
+
+
+@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 10), (2, 1)])
+def test_a_learner_scores_each_tenth_of_a_short_run_within_the_duty_cycle(
+    run: Run, monkeypatch: pytest.MonkeyPatch, score_s: float, num_scores: int
+) -> None:
+    monkeypatch.setitem(globals(), "SCORE_S", score_s)
+    run.uses_learner, run.node.state.end_tokens = True, 2000
+    run.follow([None, *[3] * 20], every_s=2)
+    assert run.num_scores == num_scores
+
+
+def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None:
+    run.node.condition, run.scale = Condition.FINISHED, Scale(accuracy_name="exact match")
+    run._measured = lambda loss: Measured(loss, 1 - loss / 10, num_examples=50)
+    words = run.follow([2]).status().comparison
+    assert words.endswith("; exact match: 10.0% before, 80.0% after, on 50 examples")

@@ -55,3 +55,12 @@ def test_data_and_answers_cannot_steer_the_terminal(tmp_path: Path, width: int) 
 def test_the_joiners_and_spaces_of_ordinary_text_stay(tmp_path: Path) -> None:
     sample = replace(SCORES.samples[0], prompt="a\u200cb\xa0c")
     assert "prompt:  a\u200cb\xa0c" in lines_of(tmp_path, replace(SCORES, samples=[sample]), 100)
+
+
+@pytest.mark.parametrize("exports", [False, True])
+def test_an_earlier_model_is_named_with_the_way_to_the_final_one(
+    tmp_path: Path, exports: bool
+) -> None:
+    scores = replace(SCORES, best_loss=1.5, best_tokens=50, earlier_model="one was better")
+    text = "\n".join(lines_of(tmp_path, scores, 100, exports))
+    assert "one was better" in text and " --newest" in text and "--best" not in text

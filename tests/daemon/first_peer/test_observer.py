@@ -8,6 +8,7 @@ from types import SimpleNamespace as Stub
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.protocol.orders import Finish
 from p2pdiloco_daemon.first_peer import observer as observers
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.status.whole_run import Evaluation
@@ -47,3 +48,32 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
     run_virtual(main())
     assert sum(words.startswith("the run is finished") for words in said) == 1
+
+
+@pytest.mark.parametrize(
+    ("counts", "is_ending", "orders"),
+    [
+        ([0, 1, 2, 3], False, [Finish()]),
+        ([0, 1, 0, 1], False, []),
+        ([0, 1, 2], True, []),
+        ([5, 5, 0], False, []),
+    ],
+)
+def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
+    monkeypatch: pytest.MonkeyPatch, counts: list[int], is_ending: bool, orders: list[Finish]
+) -> None:
+    issued, observer = list[Finish](), Observer.__new__(Observer)
+    observer.shell = Stub(node=Stub(state=Stub(is_ending=is_ending)))
+    observer._peer, observer._evaluator = Stub(options=Stub(issue=issued.append)), Stub()
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            stopping = tasks.create_task(observer._stop_early(2))
+            for count in counts:
+                observer._evaluator.num_scores_since_best = count
+                await asyncio.sleep(5)
+            stopping.cancel()
+
+    monkeypatch.setattr(asyncio, "to_thread", lambda call, order: asyncio.sleep(0, call(order)))
+    run_virtual(main())
+    assert issued == orders

@@ -103,7 +103,7 @@ OVERVIEW_KEYS = """
 evaluation.scorer evaluation.reward evaluation.best_reward evaluation.reward_curve[]
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
-evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump
+evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump evaluation.earlier_model
 evaluation.loss evaluation.problem num_accounts tokens_per_s
 speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem

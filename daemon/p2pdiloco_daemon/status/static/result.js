@@ -3,10 +3,11 @@
 import { byId, el, fill, setText } from "./text.js";
 
 export function drawResult({ overview, run }) {
-  const { comparison, comparison_problem: problem, samples = [] } = overview?.evaluation ?? {};
-  byId("result-card").hidden = !comparison;
-  if (!comparison) return;
-  setText("result-loss", `${comparison[0].toUpperCase()}${comparison.slice(1)}.`);
+  const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? {};
+  const sentences = [comparison, earlier].filter(Boolean).map((each) => `${each[0].toUpperCase()}${each.slice(1)}.`);
+  byId("result-card").hidden = !sentences.length;
+  if (!sentences.length) return;
+  setText("result-loss", sentences.join(" "));
   setText("result-why", problem || (samples.length ? `Prompts of the ${run.scored_on === "training-set" ? "training" : "held-out"} data, with the likeliest answer of each model.` : ""));
   fill(byId("samples"), samples.map(({ prompt, before, after }) => el("dl", "",
     part("Prompt", "read", { text: prompt }), part("Before training", "written", before), part("After training", "written", after))));

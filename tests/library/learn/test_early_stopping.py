@@ -1,0 +1,17 @@
+"""Noise neither stops a run nor replaces its final model."""
+
+from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since
+
+
+def test_a_lower_loss_does_not_beat_more_right_answers() -> None:
+    assert not is_clearly_better(0.2, 0.8, 0.4, 0.9)
+    assert is_clearly_better(0.2, 0.9, 0.4, 0.9)
+
+
+def test_a_loss_near_zero_is_not_beaten_by_a_large_ratio() -> None:
+    assert not is_clearly_better(0.001, None, 0.01, None)
+
+
+def test_frequent_scores_use_up_no_more_patience_than_rare_ones() -> None:
+    assert scores_since(100, range(251), 1000) == scores_since(100, range(0, 251, 50), 1000) == 3
+    assert scores_since(1000, range(1100), None) == 1
