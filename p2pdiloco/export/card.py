@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.metadata import version
+from itertools import chain, count
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -20,7 +21,7 @@ from p2pdiloco.spec import RunSpec
 
 CARD_FILE = "README.md"
 BASE_CARD_FILE = "BASE_README.md"
-"""The card that the checkpoint came with."""
+"""The card of the original checkpoint. Those of later rounds are BASE_2_README.md and so on."""
 
 _LIBRARIES = {"*.gguf": "gguf", "adapter_config.json": "peft", "config.json": "transformers"}
 _INHERITED = ("license", "license_name", "license_link", "language")
@@ -60,8 +61,7 @@ def write_card(
     system: str | None = None,
 ) -> None:
     """Writes the card. `base` is the checkpoint as the owner named it."""
-    if base_card := origin.text_of(CARD_FILE):
-        (folder / BASE_CARD_FILE).write_text(base_card, encoding="utf-8", newline="")
+    _write_earlier_cards(folder, origin)
     metadata = lineage_of(origin)
     library = next((_LIBRARIES[n] for n in _LIBRARIES if any(folder.glob(n))), "pytorch")
     if "base_model" in metadata:
@@ -81,6 +81,15 @@ def write_card(
         f"## Members\n\n{_members(outcome.members)}",
     ]
     (folder / CARD_FILE).write_text("\n\n".join(parts) + "\n", encoding="utf-8")
+
+
+def _write_earlier_cards(folder: Path, origin: Origin) -> None:
+    for name in chain([BASE_CARD_FILE], (f"BASE_{number}_README.md" for number in count(2))):
+        earlier = origin.text_of(name)
+        if text := earlier or origin.text_of(CARD_FILE):
+            (folder / name).write_text(text, encoding="utf-8", newline="")
+        if not earlier:
+            return
 
 
 def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:

@@ -1,5 +1,6 @@
 """Loads an earlier PEFT adapter: into a run's own adapter, or merged into its base."""
 
+import re
 import shutil
 import warnings
 from collections.abc import Callable
@@ -69,7 +70,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     merged.save_pretrained(to)
     save_tokenizer(words, to)
     for path in checkpoint.checkpoint_folder(base).iterdir():
-        if path.is_file() and path.name.lower().startswith(("readme", "licen", "notice")):
+        if path.is_file() and re.search("readme|^licen|^notice|^copying|policy", path.name, re.I):
             shutil.copyfile(path, to / path.name)
 
 

@@ -24,6 +24,7 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 
@@ -302,3 +303,20 @@ def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
     member = attached(get_peft_model(model, LoraConfig(target_modules=["q_proj"])))
     with pytest.raises(UserError, match="not for a model that generates"):
         export_checkpoint(member.directory, Path("out"), gguf="f16")
+
+
+@pytest.mark.parametrize("form", ["merged", "adapter", "adapter merged by new"])
+def test_every_round_keeps_the_terms_of_the_original_checkpoint(form: str) -> None:
+    write_checkpoint(BASE)
+    for name in ("README.md", "USE_POLICY.md"):
+        (BASE / name).write_text("Name the Example Institute.")
+    for model, out in (("base", "one"), ("one", "two"), ("two", "three")):
+        adapter = "none" if form.endswith("new") and out == "three" else "lora"
+        words = f"new {out}-run/{out}.toml --model {model} --data chats.jsonl --adapter {adapter}"
+        assert main(words.split()) == 0
+        draft = with_defaults(read_spec_file(Path(f"{out}-run/{out}.toml")))
+        node = Member(draft, Path(f"{out}-run").absolute()).directory
+        is_adapter = form != "merged" and out == "two"
+        export_checkpoint(node, Path(out), adapter_only=is_adapter, evaluates=False)
+    assert all("Institute" in Path(out, n).read_text() for n in ("BASE_README.md", "USE_POLICY.md"))
+    assert Path(out, "BASE_2_README.md").read_text() == Path("one/README.md").read_text()
