@@ -78,7 +78,7 @@ def _reading(
         if is_corpus or not (may_be_labels or set(others) & set(main)):
             return {}, True
     if not others:
-        return {"text_column": prompt.name}, width == 1
+        return {"text_column": prompt.name}, width == 1 and not prompt.is_answer
     answer = min(rivals or others, key=lambda c: (not c.is_named_answer, not c.is_answer))
     is_named = answer.is_named_answer or prompt.is_named_prompt
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
@@ -106,8 +106,9 @@ class _Column:
         has_a_use = self.name in (*SYSTEMS, *TOOLS, *SPLIT_COLUMNS)
         if has_a_use or mark_meaning(self.name) is not None or _BOOKKEEPING.fullmatch(self.name):
             return False
-        is_key = self.name == "id" or all(len(v) < 300 and _KEY.fullmatch(v) for v in self.values)
-        return not (self._is_nested or (is_key and not self.repeats))
+        keys = {value for value in self.values if len(value) < 300 and _KEY.fullmatch(value)}
+        is_key = self.name == "id" or len(keys) >= 0.9 * len(self.values)
+        return not (self._is_nested or is_key)
 
     @property
     def has_its_name(self) -> bool:

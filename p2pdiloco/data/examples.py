@@ -16,6 +16,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat import NO_REASONING, ChatTemplate, RenderedChat, UnusableChatError
 from p2pdiloco.data.long_chats import shortened
+from p2pdiloco.data.losses import length_advice
 from p2pdiloco.data.packing import Continued, end_of_document_id
 from p2pdiloco.data.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
@@ -175,6 +176,9 @@ class ChatEncoder:
         length, origin = self._data.sequence_length, chat.conversation.origin
         limit = f"data.sequence_length = {length} tokens"
         is_long = len(ids) > length or len(chat.text) > self._cuts[-1]
+        if is_long:  # only its start may have been tokenized
+            needed = len(ids) * len(chat.text) // max(1, offsets[-1][1] if offsets else 0)
+            self._report.note_long(needed, num_characters(chat.conversation))
         if is_long and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
         example = Example(np.array(ids[:length], np.int64), self._mask(chat, ids, offsets[:length]))
@@ -382,5 +386,7 @@ def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[
     first = next(examples, None)
     if first is None:
         causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]
-        raise UserError("\n  ".join(["nothing in the data can be trained on:", *causes]))
+        raise UserError(
+            "\n  ".join(["nothing in the data can be trained on:", *causes, *length_advice(report)])
+        )
     yield first

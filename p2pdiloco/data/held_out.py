@@ -14,6 +14,9 @@ HELD_OUT_MAX = 256
 DISTINCT_MIN = 200
 """Of fewer different rows each is meant to be learnt, and three would measure next to nothing."""
 
+WINDOWS_MIN, TEXT_TOKENS_MIN = 10, 50_000
+"""Text of this size can spare a window, although it has few because they are long."""
+
 REPEATS_MAX = 3
 """A row that is repeated more than so many times as often as others is meant to be learnt."""
 
@@ -55,16 +58,21 @@ class Copies:
         return found
 
 
-def hold_out(spool: Spool, tokens_of: Callable[[bytes], bytes]) -> list[bytes]:
+def hold_out(
+    spool: Spool, tokens_of: Callable[[bytes], bytes], text_width: int | None
+) -> list[bytes]:
     """Returns the rows to hold out, or none if the data cannot spare any. Together with their
-    copies, they are at most twice the held-out share."""
-    if len(distinct(spool, DISTINCT_MIN)) < DISTINCT_MIN:
+    copies, they are at most twice the held-out share, or one. `text_width` is the bytes per token
+    of rows that are windows of text."""
+    rows = distinct(spool, DISTINCT_MIN)
+    is_much_text = text_width and sum(map(len, rows)) >= text_width * TEXT_TOKENS_MIN
+    if len(rows) < (WINDOWS_MIN if is_much_text else DISTINCT_MIN):
         return []
-    count = min(HELD_OUT_MAX, round(spool.num_rows * HELD_OUT_SHARE))
+    count = min(HELD_OUT_MAX, max(1, round(spool.num_rows * HELD_OUT_SHARE)))
     candidates = list(dict.fromkeys(spread(spool, count)))
     copies = Copies(candidates, tokens_of)
     cost = Counter(each for row in spool for each in copies.repeated_by(row))
-    chosen, num_left = set[bytes](), 2 * HELD_OUT_SHARE * spool.num_rows
+    chosen, num_left = set[bytes](), max(1, 2 * HELD_OUT_SHARE * spool.num_rows)
     for row in sorted(candidates, key=cost.__getitem__):
         if cost[row] <= min(num_left, REPEATS_MAX * min(cost.values())):
             chosen.add(row)

@@ -1,22 +1,16 @@
 """Judges the prepared examples: whether the data has arrived in them, and whether answers end."""
 
-import re
 from collections.abc import Iterable, Iterator
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.losses import NOTABLE_SHARE, loss_warnings
 from p2pdiloco.data.records import DataReport, Example
-from p2pdiloco.data.rows import EMPTY_TEXT
 from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
-
-NOTABLE_SHARE = 0.1
-"""Less than this is only listed in the report."""
-
-_ROW = re.compile(r", (line|row) \d+($| = )")
-"""The place of a row, unless that is in another split."""
 
 
 class Judge:
@@ -27,6 +21,8 @@ class Judge:
         self._added = list(tokenizer.added_tokens_decoder)
         self._examples_with = np.zeros(max(tokenizer.get_vocab().values()) + 1, np.int64)
         self._num_examples = self._num_endless = 0
+        self._is_whole = False
+        self._has_chats = TRAITS[task].marks_answers
 
     def observed(self, examples: Iterable[Example]) -> Iterator[Example]:
         for example in examples:
@@ -35,6 +31,7 @@ class Judge:
             self._num_examples += 1
             self._num_endless += bool(self._ends) and targets[-1] not in self._ends
             yield example
+        self._is_whole = True
 
     def key_tokens(self) -> list[int]:
         """Returns the targets that a model must be able to write: added ones and common ones."""
@@ -42,23 +39,19 @@ class Judge:
         matters[self._added] = self._examples_with[self._added] > 0
         return np.flatnonzero(matters).tolist()
 
-    def warnings(self, report: DataReport) -> Iterator[str]:
+    def warnings(self, report: DataReport, data: DataSpec, positions: int | None) -> Iterator[str]:
         """A template without an end token is in `report` already."""
-        if (share := self._share_lost(report)) >= NOTABLE_SHARE:
+        yield from loss_warnings(report, self._num_examples, positions)
+        if data.max_tokens and not self._is_whole:
             yield (
-                f"about {share:.0%} of the data is skipped or cut off, and is not trained on; the "
-                "lines on the data give the causes"
+                f"only the first {data.max_tokens:,} tokens of the data are trained on; leave out "
+                "--max-tokens (data.max_tokens) for all. An example's length is --max-length"
             )
+        if data.system and not (self._has_chats or data.prompt_column):
+            yield "plain text gets no system message, so --system (data.system) is for chats only"
         if self._num_endless >= max(1, NOTABLE_SHARE * self._num_examples):
             yield (
                 f"{self._num_endless:,} of {self._num_examples:,} examples lack the end token of "
                 "their last answer, so the model may not stop; if they are truncated, raise "
                 'data.sequence_length or set data.long_rows = "skip"'
             )
-
-    def _share_lost(self, report: DataReport) -> float:
-        """Returns the share of the rows or that of the text, whichever is larger."""
-        notes = (note for cause, note in report.skipped.items() if cause != EMPTY_TEXT)
-        num_rows = sum(note.count for note in notes if _ROW.search(note.places[0]))
-        of_text = report.num_characters_lost / max(1, report.num_characters)
-        return max(num_rows / max(1, num_rows + self._num_examples), of_text)

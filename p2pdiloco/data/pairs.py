@@ -53,6 +53,8 @@ class PairEncoder:
         prompt, chosen, rejected = self._tokens(record)
         length, longest = self._data.sequence_length, max(len(chosen), len(rejected))
         limit = f"data.sequence_length = {length} tokens"
+        if longest > length:
+            self._report.note_long(longest, num_characters(record))
         if longest > length and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
         sides = chosen[:length], rejected[:length]

@@ -9,12 +9,15 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
-from p2pdiloco.files.by_products import LOG, TEST, by_products
+from p2pdiloco.files.by_products import MAY_BE_DATA, by_products
 
 FOLDER_DEPTH_MAX = 100
 """Levels of a path, well below what would exhaust the stack."""
 
-_MOSTLY_LEFT_OUT = "what is left out as logs or test data is larger than all that is read"
+_MOSTLY_LEFT_OUT = (
+    "what is left out as logs, test data or workbooks is larger than all that is read; name it "
+    "in --data (data.paths) to train on it"
+)
 
 
 def locate(name: str, base: Path) -> Path | None:
@@ -74,7 +77,7 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: boo
     for cause, place in dict.fromkeys(left_out.values()):
         report.skip(cause, shown(place))
     if files := [file for file in found if file not in left_out]:
-        doubtful = [file for file in left_out if left_out[file][0] in (LOG, TEST)]
+        doubtful = [file for file in left_out if left_out[file][0] in MAY_BE_DATA]
         if doubtful and sum(map(os.path.getsize, doubtful)) > sum(map(os.path.getsize, files)):
             report.warn(_MOSTLY_LEFT_OUT, shown(left_out[max(doubtful, key=os.path.getsize)][1]))
         return files

@@ -29,7 +29,7 @@ from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_so
 from p2pdiloco.data.unpacking import UnpackedSize, metered
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
-from p2pdiloco.files.by_products import is_for_evaluation
+from p2pdiloco.files.by_products import MAY_BE_DATA, is_for_evaluation
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16
@@ -97,7 +97,7 @@ class FileReader(ABC, Generic[R]):
     ) -> None:
         self._data, self._report, self._progress = data, report, progress
         self._shapes = shapes
-        self._bytes_done = 0
+        self._bytes_done = self._file_bytes = 0
         self._bytes_total: int | None = None
 
     def files(self, patterns: Sequence[str], base: Path) -> Iterator[R]:
@@ -130,8 +130,13 @@ class FileReader(ABC, Generic[R]):
 
         stream = metered(file, place, lambda content: advance(len(content)), can_seek=True)
         records = self._content(stream, place, unpacked, ())
+        self._count_file(size)
         yield from records if is_named else self._found(records, place)
         advance(size)
+
+    def _count_file(self, num_bytes: int) -> None:
+        self._file_bytes = num_bytes
+        self._report.files.total += num_bytes
 
     def _found(self, records: Iterator[R], place: str) -> Iterator[R]:
         """Reads a file that was found in a folder or archive, and skips it if it is not data."""
@@ -139,6 +144,7 @@ class FileReader(ABC, Generic[R]):
             yield from records
         except NotDataError as error:
             self._report.skip(error.cause, place)
+            self._report.files.lose(error.cause, self._file_bytes)
             return
         if is_for_evaluation(PurePath(place).name):
             self._warn_of_test_data(place)
@@ -177,11 +183,17 @@ class FileReader(ABC, Generic[R]):
     def _archive(
         self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[R]:
-        for name, content in unpacking.members(file, layers[-1], place, size, self._data.split):
-            member = f"{place}/{shown(name)}"
+        packed_bytes, split = self._file_bytes, self._data.split
+        for name, num_bytes, content in unpacking.members(file, layers[-1], place, size, split):
+            self._report.files.total -= packed_bytes  # its files count in its place
+            member, packed_bytes = f"{place}/{shown(name)}", 0
             if isinstance(content, str):
                 self._report.skip(content, member)
+                if content in MAY_BE_DATA:
+                    self._count_file(num_bytes)
+                    self._report.files.lose(content, num_bytes)
                 continue
+            self._count_file(num_bytes)
             with content:
                 unpacked = metered(content, member, size.add_content)
                 yield from self._found(self._content(unpacked, member, size, layers), member)

@@ -135,6 +135,22 @@ class Note:
 
 
 @dataclass(slots=True)
+class Tally:
+    """An amount, and the parts of it that are not learnt, by name or cause."""
+
+    total: int = 0
+    lost: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def share(self) -> float:
+        return sum(self.lost.values()) / max(1, self.total)
+
+    def lose(self, what: str, amount: int) -> None:
+        key = what if what in self.lost or len(self.lost) < NOTES_MAX else "other"
+        self.lost[key] = self.lost.get(key, 0) + amount
+
+
+@dataclass(slots=True)
 class DataReport:
     """A report of what was read, left out or changed. Its size is bounded."""
 
@@ -148,6 +164,16 @@ class DataReport:
     """The text in the records of a chat task."""
     num_characters_lost: int = 0
     """The part of it that is skipped or cut off."""
+    lengths: dict[int, int] = field(default_factory=dict)
+    """The text in records that are too long, by the power of two that their tokens would fit."""
+    columns: Tally = field(default_factory=Tally)
+    """The characters in rows."""
+    files: Tally = field(default_factory=Tally)
+    """The bytes in files, and in the files of archives."""
+
+    def note_long(self, num_tokens: int, num_characters: int) -> None:
+        length = 1 << (num_tokens - 1).bit_length()
+        self.lengths[length] = self.lengths.get(length, 0) + num_characters
 
     def note_read(self, how: str, place: str) -> None:
         _add(self.read, how, place)

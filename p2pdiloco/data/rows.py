@@ -22,7 +22,13 @@ from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.marks import VERDICTS, read_marks, truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import NOTES_MAX, Conversation, DataReport, Document, Record
-from p2pdiloco.data.unused import could_matter, is_media, unused_beside_text, unused_in_chat
+from p2pdiloco.data.unused import (
+    could_matter,
+    count_unseen,
+    is_media,
+    unused_beside_text,
+    unused_in_chat,
+)
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -95,7 +101,7 @@ class Shapes:
         got = shown(", ".join(names)[:200]) or "none"
         if self.named:
             expected = " or ".join(" and ".join(shape) for shape in self.named)
-            return f"the spec names the columns {expected}, but those found are: {got}"
+            return f"the spec names the columns {expected}, but those found are: {got}; rename them"
         if {"image", "img"}.intersection(names):
             return (
                 f"the columns ({got}) hold no text that is recognized; to classify the images, "
@@ -167,7 +173,7 @@ class RowConverter:
         self._describe(cells, (*used, *rivals), marks)
         if against := [name for name, is_learnt in marks.items() if not is_learnt]:
             what = "its answer as undesirable" if against[0] in VERDICTS else "it not to be learnt"
-            raise NothingToLearnError(f"column {against[0]} marks {what}")
+            raise NothingToLearnError(f"column {against[0]} marks {what} (if not, rename it)")
         others = {
             name: value
             for name, value in others.items()
@@ -188,6 +194,7 @@ class RowConverter:
             warnings += _unused_columns(others, record)
         if is_rejected:
             return record
+        count_unseen(others, record, self._report.columns)
         if is_pair:
             record = replace(record, rejected=self._rejected(cells, shape[-1], rivals, origin))
         for warning in dict.fromkeys(warnings):

@@ -268,7 +268,11 @@ def _sample(rows: Iterable[bytes], folder: Path) -> _Sample:
 
 
 def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
-    held_out = given.rows if given else hold_out(spool, form.tokens_of)
+    held_out = (
+        given.rows
+        if given
+        else hold_out(spool, form.tokens_of, None if form.has_mask else form.width)
+    )
     copies = Copies(() if given else held_out, form.tokens_of)
     scored = held_out or distinct(spool, DISTINCT_MIN)
     Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), scored)

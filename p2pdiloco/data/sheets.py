@@ -29,6 +29,8 @@ def sheets(
     visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
     wanted = [sheet for sheet in visible if not is_for_evaluation(sheet.title)] or visible
     causes, has_table = [], False
+    unread = {sheet.title: sheet.max_row or 0 for sheet in book.worksheets}
+    num_rows = sum(unread.values())
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
         if sheet not in wanted:
@@ -46,6 +48,7 @@ def sheets(
             continue
         for origin, _ in head[:index]:
             report.skip("a line above the header", origin)
+        del unread[sheet.title]
         width, has_table = len(names[index]), True
         body = (
             (at, (cells + [""] * width)[:width]) for at, cells in chain(head[index + 1 :], rows)
@@ -54,6 +57,9 @@ def sheets(
             yield where, named_rows(body, names[index], shapes, report, where)
     if not has_table:
         raise NotDataError(place, "; ".join(causes[:3]) or "the file has no rows")
+    if 2 * sum(unread.values()) > num_rows:
+        what = "most rows are in skipped sheets; unhide or rename those, or name their columns"
+        report.warn(what, place)
 
 
 def _filled_rows(sheet: Any, place: str, size: UnpackedSize) -> Iterator[tuple[str, list[str]]]:

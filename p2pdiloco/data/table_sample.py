@@ -28,7 +28,8 @@ def sample_table(data: DataSpec, base: Path) -> list[Cells]:
     kinds = defaultdict[str, list[Source]](list)
     with suppress(UserError):
         for source in sorted(list_sources(data, base, DataReport()), key=lambda s: -s.num_bytes):
-            kinds[Path(source.name).suffix.lower()].append(source)
+            if source.kind in ("file", "hub"):
+                kinds[Path(source.name).suffix.lower()].append(source)
     for sources in sorted(kinds.values(), key=lambda kind: -sum(s.num_bytes for s in kind)):
         files, sampler = sources[: 1 if data.dataset else FILES_MAX], _Sampler(data)
         weights, rows = Counter[bool](), list[Cells]()

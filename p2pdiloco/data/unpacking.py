@@ -59,8 +59,8 @@ _UNSUPPORTED = {
 }
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
-Member = tuple[str, IO[bytes] | str]
-"""A name in an archive, with its content or with the cause for which it is skipped."""
+Member = tuple[str, int, IO[bytes] | str]
+"""A name and size in an archive, with its content or with the cause for which it is skipped."""
 
 
 class UnpackedSize:
@@ -179,7 +179,11 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
         causes = _excluded(names, split)
         for entry in sorted(entries, key=lambda entry: entry.filename):
             link = "a link or device in an archive" if entry.external_attr >> 28 == 0xA else None
-            yield entry.filename, causes.get(entry.filename) or link or archive.open(entry)
+            yield (
+                entry.filename,
+                entry.file_size,
+                causes.get(entry.filename) or link or archive.open(entry),
+            )
 
 
 def _is_bounded(entry: zipfile.ZipInfo) -> bool:
@@ -198,7 +202,7 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
         causes = _excluded(list(entries), split)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
-            yield name, causes.get(name) or content or "a link or device in an archive"
+            yield name, entry.size, causes.get(name) or content or "a link or device in an archive"
 
 
 def _excluded(names: list[str], split: str) -> dict[str, str]:

@@ -14,6 +14,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import as_text, is_blank
 from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import Document, Record, Tally
 
 PROSE_CHARACTERS_MIN = 200
 """A text of this length is content under any name. Titles and categories are shorter."""
@@ -90,6 +91,22 @@ def unused_beside_text(
                 yield _ignored("column {}", name)
         elif (_kind(name).is_about_training or name in SPLIT_COLUMNS) and _may_be_mark(name, value):
             yield _ignored("column {}", name)
+
+
+def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) -> None:
+    """Counts a row's text, and as lost the prose in unused columns that it does not repeat."""
+    seen = (
+        [record.text]
+        if isinstance(record, Document)
+        else [str(m["content"]) for m in record.messages]
+    )
+    tally.total += sum(map(len, seen))
+    for name, value in unused.items():
+        texts = islice(_texts(value), COMPARED_VALUES_MAX)
+        prose = [t for t in texts if t.count(" ") > 2 or not t.isascii()]
+        if prose and not _is_redundant(value, seen):
+            tally.total += (size := sum(map(len, prose)))
+            tally.lose(name[:40], size)
 
 
 def is_media(name: str) -> bool:

@@ -12,6 +12,7 @@ MODEL = "a model's file or folder; name a file itself to train on it"
 LOG = "a log or a trainer's output; name it to train on it"
 TEST = "named like test data; name it to train on it, or hold it out with --eval-data"
 WORKBOOK = "a workbook among other data, which may be its export; name it to train on it"
+MAY_BE_DATA = (LOG, TEST, WORKBOOK)
 
 _MARKS_A_MODEL = re.compile(
     r".*\.(safetensors|gguf)|(pytorch|adapter)_model.*\.bin|modelfile|training_args\.bin"

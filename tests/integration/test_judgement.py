@@ -1,11 +1,15 @@
 """`check` says when examples cannot teach what they are meant to, and `new` makes that rare."""
 
 import json
+import re
+import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
@@ -117,3 +121,61 @@ def test_few_chats_get_more_epochs_and_train_finds_that_run_again(count: int, ep
     assert new().end.epochs == epochs
     arguments = build_parser().parse_args(["train", *NEW[1:]])
     assert spec_file_for(arguments) == Path("run.toml")
+
+
+def draft_of(path: str = "chats.jsonl", length: int = 128, **keys: Any) -> RunSpec:
+    data = DataSpec(source="files", paths=(path,), **keys)
+    return fine_tuning("a", "base", data, AdapterSpec(), length)
+
+
+@pytest.mark.parametrize("column", ["question", "answer"])
+def test_the_length_that_is_named_mends_the_loss(column: str) -> None:
+    write([SHORT] * 3 + [SHORT | {column: LONG * 2}] * 9)
+    assert "--max-length 4096 " in warnings_of()
+    assert warnings_of(draft_of(length=4096), "second") == ""
+
+
+def test_the_length_is_named_if_nothing_fits_and_new_keeps_one_that_is_given() -> None:
+    write([SHORT | {"question": LONG}])
+    assert main([*NEW, "--max-length", "64"]) == 0
+    with pytest.raises(UserError, match="--max-length 2048 "):
+        warnings_of(read_spec_file(Path("run.toml")))
+
+
+@pytest.mark.parametrize(
+    ("row", "keys", "words"),
+    [
+        (SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
+        (SHORT | {"ticket": "so it was " * 9}, {}, "add ticket to --prompt-column"),
+        (SHORT | {"label": 0}, {}, "column label marks its answer as undesirable (if not, rename"),
+        ({"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'),
+        (SHORT, {"max_tokens": 100}, "leave out --max-tokens"),
+    ],
+)
+def test_a_loss_of_most_of_the_data_comes_with_its_remedy(
+    row: dict[str, object], keys: dict[str, Any], words: str
+) -> None:
+    write([SHORT] + [row] * 30)
+    assert words in warnings_of(draft_of(**keys))
+
+
+def test_a_column_that_repeats_the_chat_is_no_loss() -> None:
+    write([SHORT | {"text": "Below is a question: Tea? And here is its answer: Gladly."}] * 30)
+    assert warnings_of() == ""
+
+
+@pytest.mark.parametrize("path", ["all", "all.zip"])
+def test_files_that_are_mostly_unread_are_pointed_out(path: str) -> None:
+    Path("all").mkdir()
+    Path("chats.jsonl").rename("all/chats.jsonl")
+    Path("all/manual.pdf").write_text("%PDF-1.7" + "x" * 370)
+    shutil.make_archive("all", "zip", "all")
+    assert re.search(r"90% of the files.*pdftotext", warnings_of(draft_of(path)))
+
+
+def test_labels_are_learnt_as_text_by_a_model_without_a_template() -> None:
+    Path("base/chat_template.jinja").unlink()
+    write([{"text": "My card?", "category": "lost"}])
+    inputs = Inputs(new(), Path())
+    assert "My card?\n\nlost" in inputs.tokenizer.decode(next(inputs.data.examples()[1]).tokens)
+    assert spec_file_for(build_parser().parse_args(["train", *NEW[1:]])) == Path("run.toml")

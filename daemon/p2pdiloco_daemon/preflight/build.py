@@ -13,6 +13,7 @@ from transformers.utils import cached_file
 from p2pdiloco.data.chat import end_of_turn_ids
 from p2pdiloco.data.image_folders import look_like_images
 from p2pdiloco.data.judgement import Judge
+from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
@@ -194,7 +195,11 @@ def _write_data(
         first, judge = next(examples), Judge(kind, tokenizer)
         examples, limit = judge.observed(chain([first], examples)), draft.data.max_tokens
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
-    inputs.warnings += judge.warnings(inputs.report)
+    positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
+    inputs.warnings += unlearnt_labels(draft.data, inputs.base)
+    inputs.warnings += judge.warnings(
+        inputs.report, draft.data, positions if draft.model.checkpoint else None
+    )
     if not trains_head(model):
         inputs.warnings += _out_of_reach(inputs, model, judge.key_tokens())
     first = first.sequences(draft.traits.num_sequences)[0]

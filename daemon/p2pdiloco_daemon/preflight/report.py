@@ -415,7 +415,7 @@ def _text_lines(data: DataFacts) -> list[str]:
 
 def _held_out_lines(data: DataFacts) -> list[str]:
     if not data.num_held_out:
-        return [ALL_TRAINED]
+        return [f"{ALL_TRAINED}; --eval-data (data.eval_paths) names files to measure it on"]
     if data.validation_files is None:
         copies = f"left out: {data.num_copies:,} more that repeat held-out ones"
         return [copies] if data.num_copies else []

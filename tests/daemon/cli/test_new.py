@@ -351,3 +351,11 @@ def test_max_tokens_goes_into_the_file_of_a_run_of_text(tmp_path: Path) -> None:
     assert (draft.model.checkpoint, draft.data.max_tokens) == (MODEL, 1_500_000_000)
     for options in (["33B"], ["1M", *KINDS["vision"]], ["1M", *KINDS["rl"]]):
         assert main(["new", str(tmp_path / "other.toml"), "--max-tokens", *options]) == 2
+
+
+@pytest.mark.parametrize("line", ["--t text", "--co a", "--dat a", "--max 5", "--prompt a", "--al"])
+def test_abbreviations_from_before_the_tuning_options_keep_their_meaning(line: str) -> None:
+    short, *value = line.split()
+    flags = ("--task", "--code", "--data", "--max-tokens", "--prompts", "--all")
+    whole, parse = next(f for f in flags if f.startswith(short)), build_parser(["new"]).parse_args
+    assert parse(["new", "a", short, *value]) == parse(["new", "a", whole, *value])

@@ -8,10 +8,12 @@ import pytest
 import torch
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.attach.owner import new_run
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.tries import directory_for, owner_of
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -95,3 +97,32 @@ def test_the_wait_is_signed_and_a_restart_keeps_it(capsys: pytest.CaptureFixture
     specs = [start("a", f"--listen {LOCAL} {each}").signed.spec for each in flags]
     assert [spec.sync.wait_for for spec in specs] == [3, 3, 3]
     assert capsys.readouterr().err.count("is ignored, because the run was signed to wait") == 1
+
+
+def tried(file: Path, named: Path | None = None) -> FirstPeerOptions:
+    """Signs or finds the run that `train FILE` means."""
+    draft = read_spec_file(file)
+    directory, _ = directory_for(draft, owner_of(file, draft, named), named)
+    return start(str(file.parent), f"--listen {LOCAL} --dir {directory} --wait-for 2")
+
+
+@pytest.mark.parametrize("named", [None, Path("peer")])
+def test_each_edit_of_a_started_file_is_a_run_that_is_found_again(named: Path | None) -> None:
+    plain = (file := Path("a/run.toml")).read_text()
+    versions = [f"{plain}[security]\nby_invite = false\n", plain, f"seed = 1\n{plain}"]
+    runs = [file.write_text(text) and tried(file, named).signed.run_id for text in versions * 2]
+    assert len(set(runs)) == 3 and runs[:3] == runs[3:]
+    options = f"--listen {LOCAL}" + f" --dir {named}" * bool(named)
+    assert start("a", options).signed.run_id == runs[-1]
+    file.write_text(f"seed = 2\n{plain}")
+    with pytest.raises(UserError, match="new run with `p2pdiloco train`"):
+        start("a", options)
+
+
+def test_a_copy_gets_a_key_but_a_lost_key_is_not_replaced() -> None:
+    first = tried(Path("a/run.toml"))
+    for key in ("a/run.key", "b/run.key"):
+        Path(key).unlink()
+    assert tried(Path("b/run.toml")).directory != first.directory
+    with pytest.raises(UserError, match="key is missing"):
+        tried(Path("a/run.toml"))

@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 import os
+import random
 import tarfile
 import tracemalloc
 import zipfile
@@ -505,3 +506,16 @@ def test_a_completion_that_is_marked_as_bad_is_not_learnt() -> None:
     [kept], report = read("kto.csv")
     assert kept.messages[-1]["content"] == "good"
     assert "undesirable" in report
+
+
+@pytest.mark.parametrize("packer", [gzip.compress, zstandard.compress, lambda b: zipped({"a": b})])
+@pytest.mark.parametrize("filler", [b"\n", b"\r", b" " * 63 + b"\n"], ids=short)
+def test_padding_at_its_end_does_not_let_a_bomb_unpack_further(
+    packer: Callable[[bytes], bytes], filler: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unpacking, "UNPACKED_BYTES_FREE", 1000)
+    monkeypatch.setattr(unpacking, "UNPACKED_RATIO_MAX", 2)
+    monkeypatch.setattr(unpacking, "CHUNK_BYTES", 4096)
+    content = lines(*ROWS).encode() + filler * (1_500_000 // len(filler))
+    with pytest.raises(UserError, match="times its size"):
+        read(write(packer(content + random.Random(0).randbytes(2 << 20))))

@@ -182,3 +182,14 @@ def test_a_stream_finishes_an_evicted_shard_and_passes_absent_ones(tmp_path: Pat
     (tmp_path / shard_name(restored.shard)).unlink()
     with pytest.raises(StoreError, match="no training shard"):
         stream.next_batch(999)
+
+
+@pytest.mark.parametrize(
+    ("size", "length", "count"), [(140_000, 1024, 3), (140_000, 8192, 1), (30_000, 1024, 0)]
+)
+def test_much_text_spares_some_of_its_few_windows(
+    tmp_path: Path, size: int, length: int, count: int
+) -> None:
+    text = np.random.default_rng(0).integers(256, size=size)
+    summary = write_shards([Example(text, text >= 0)], "text", byte_tokenizer(), length, tmp_path)
+    assert summary.num_held_out == count

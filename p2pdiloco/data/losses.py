@@ -1,0 +1,84 @@
+"""Says how much of the data is not learnt, by rows, length, columns or files, and what mends it."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from itertools import accumulate
+from pathlib import Path
+
+from p2pdiloco.data.columns import choose_columns
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport, Tally
+from p2pdiloco.data.rows import EMPTY_TEXT
+from p2pdiloco.data.table_sample import sample_table
+from p2pdiloco.spec import DataSpec
+
+NOTABLE_SHARE = 0.1
+"""Fewer rows or less text than this are only listed in the report."""
+
+MOST = 0.5
+"""The same for columns, files and empty rows, of which nearly all data has some to spare."""
+
+_ROW = re.compile(r", (line|row) \d+($| = )")
+"""The place of a row, unless that is in another split."""
+
+
+def loss_warnings(report: DataReport, num_examples: int, positions: int | None) -> Iterator[str]:
+    """`positions` is the length that the model can take."""
+    rows = {why: note.count for why, note in report.skipped.items() if _ROW.search(note.places[0])}
+    if rows.get(EMPTY_TEXT, 0) < num_examples:
+        rows.pop(EMPTY_TEXT, None)
+    of_rows = sum(rows.values()) / max(1, sum(rows.values()) + num_examples)
+    of_text = report.num_characters_lost / max(1, report.num_characters)
+    if (share := max(of_rows, of_text)) >= NOTABLE_SHARE:
+        causes = length_advice(report, positions)
+        counts = rows or {why: note.count for why, note in report.skipped.items()}
+        if counts and (of_rows >= NOTABLE_SHARE or not causes):
+            causes.insert(0, f"the usual cause: {max(counts, key=counts.__getitem__)}")
+        lost = f"about {share:.0%} of the data is skipped or cut off, and is not trained on"
+        yield "; ".join([lost, *causes])
+    if report.columns.share > MOST:
+        name = shlex.quote(shown(_largest(report.columns)))
+        yield (
+            f"about {report.columns.share:.0%} of the rows' text is in columns that the model "
+            f"never sees, most of it in {name}; add {name} to --prompt-column, or learn it with "
+            f"--completion-column {name} or --text-column {name} (in a file: data.text_column etc.)"
+        )
+    if report.files.share > MOST:
+        yield (
+            f"about {report.files.share:.0%} of the files, by size, are not trained on; the usual "
+            f"cause: {_largest(report.files)}"
+        )
+
+
+def length_advice(report: DataReport, positions: int | None = None) -> list[str]:
+    """Returns the length that nearly all of the overlong text fits, if there is such text."""
+    lengths, total = sorted(report.lengths), sum(report.lengths.values())
+    if total <= NOTABLE_SHARE * report.num_characters:
+        return []
+    fitting = zip(lengths, accumulate(map(report.lengths.__getitem__, lengths)), strict=True)
+    length = next(length for length, size in fitting if size >= (1 - NOTABLE_SHARE) * total)
+    if positions and length > positions:
+        return [
+            (
+                f"the long rows need up to {length} tokens, and the model takes --max-length "
+                f"{positions} at most; split them, or choose another model"
+            )
+        ]
+    return [f"--max-length {length} (data.sequence_length = {length}) makes the long rows fit"]
+
+
+def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:
+    """Warns of a table with labels, of which the spec learns the column `text` by default."""
+    is_named = data.prompt_column or data.messages_column or "text_column" in data.model_fields_set
+    keys = {} if is_named or not data.paths else choose_columns(sample_table(data, base)).keys
+    if answer := keys.get("completion_column"):
+        yield shown(
+            f"the model does not learn to answer with column {answer}; for that, set "
+            f'data.prompt_column = "{keys["prompt_column"]}" and data.completion_column = '
+            f'"{answer}" (--prompt-column, --completion-column)'
+        )
+
+
+def _largest(tally: Tally) -> str:
+    return max(tally.lost, key=tally.lost.__getitem__)
