@@ -1,7 +1,7 @@
 """Converts an exported language model to GGUF, for llama.cpp and Ollama.
 
-The package `gguf` has the format, the names of the tensors and the quantizer. This module adds the
-list of architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
+The package `gguf` has the format, the names of the tensors and the quantizer. This module adds a
+few architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,12 +15,18 @@ import torch
 from gguf import GGMLQuantizationType, GGUFWriter
 from safetensors.torch import load_file
 from torch import Tensor
-from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
+from transformers import (
+    GenerationConfig,
+    PretrainedConfig,
+    PreTrainedModel,
+    PreTrainedTokenizerBase,
+)
 from transformers.pytorch_utils import Conv1D
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
+from p2pdiloco.export import architectures
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, rendered, write_modelfile
 from p2pdiloco.export.settings import editing
@@ -30,32 +36,22 @@ from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.run_model import BlocksOf, in_memory
 
-ARCHITECTURES = {
-    "llama": gguf.MODEL_ARCH.LLAMA,
-    "mistral": gguf.MODEL_ARCH.LLAMA,
-    "qwen2": gguf.MODEL_ARCH.QWEN2,
-    "qwen3": gguf.MODEL_ARCH.QWEN3,
-    "qwen3_moe": gguf.MODEL_ARCH.QWEN3MOE,
-    "gemma3_text": gguf.MODEL_ARCH.GEMMA3,
-    "gpt2": gguf.MODEL_ARCH.GPT2,
-}
+TEXT_ALONE = "the GGUF file has the text model alone, without towers for images or sound"
 
+ARCHITECTURES = {kind: gguf.MODEL_ARCH[name] for kind, name in architectures.ARCHITECTURES.items()}
 _TYPES = {
     "f16": (GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
     "q8_0": (GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
 }
 _KEPT_IN_FLOAT32 = ("ffn_gate_inp.weight", "position_embd.weight")
 _CONFIGS = ("config.json", "adapter_config.json")
-_ADVICE = "export without --gguf, and give that folder to llama.cpp's convert_hf_to_gguf.py"
 
 
-def require_architecture(model_type: str) -> None:
-    """Refuses an unsupported architecture. `model_type` is that of the text model."""
-    if model_type not in ARCHITECTURES:
-        raise NotConvertibleError(
-            f"--gguf writes the architectures {', '.join(ARCHITECTURES)}, and this model is "
-            f"{model_type}; {_ADVICE}"
-        )
+def require_writable(config: PretrainedConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+    """Raises what `write_gguf` would for a text model's settings and tokenizer."""
+    writer = GGUFWriter(None, config.model_type)
+    _add_sizes(writer, config)
+    add_vocabulary(writer, tokenizer, config.vocab_size, (), adds_bos=False)
 
 
 def write_gguf(
@@ -74,11 +70,11 @@ def write_gguf(
     weights if they are given as `merged`. `progress` hears 0 first. `lineage` is in the terms of
     a model card, and the tokens are compared on `texts`. Returns warnings."""
     (model, blocks_of), tokenizer = (
-        merged or (_load(source), in_memory),
+        merged or (load_export(source), in_memory),
         load_tokenizer(str(source)),
     )
     config, path = model.config.get_text_config(), folder / f"{name}-{kind}.gguf"
-    require_architecture(config.model_type)
+    architectures.require_architecture(config.model_type)
     settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
     ends = end_tokens_of(tokenizer, settings)
 
@@ -92,30 +88,24 @@ def write_gguf(
         add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
         return _write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
 
-    try:
-        shapes = {n: joined(each).shape for n, each in _tensors(model, lambda t: [t.to("meta")])}
-        types = {n: _type(n, shapes[n], _TYPES[kind][0]) for n in shapes}
-        if overflowing := write(types):
-            path.unlink()
-            write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
-    except NotConvertibleError as error:
-        message = f"this model cannot be written as GGUF: {error}; {_ADVICE}"
-        raise NotConvertibleError(message) from error
+    shapes = {n: joined(each).shape for n, each in _tensors(model, lambda t: [t.to("meta")])}
+    types = {n: _type(n, shapes[n], _TYPES[kind][0]) for n in shapes}
+    if overflowing := write(types):
+        path.unlink()
+        write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
     warnings = write_modelfile(path, tokenizer, settings, system)
     chat = tokenizer.chat_template and rendered(tokenizer, system, 2)
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
-    if config is not model.config:
-        warnings.append(
-            "the GGUF file has the text model alone, without towers for images or sound"
-        )
-    return warnings
+    return warnings + [TEXT_ALONE] * (config is not model.config)
 
 
-def _load(source: Path) -> PreTrainedModel:
+def load_export(source: Path) -> PreTrainedModel:
+    """Loads a whole model, or an adapter merged into its base."""
     if not (has_tokenizer(source) and any((source / name).exists() for name in _CONFIGS)):
         raise UserError(
             "--gguf needs a language model with its config and tokenizer, which this run does not "
-            f"have whole; {_ADVICE} once it has them"
+            "have whole; export without --gguf, add them, and give that folder to llama.cpp's "
+            "convert_hf_to_gguf.py"
         )
     if not (source / "adapter_config.json").exists():
         return load_checkpoint(str(source))
@@ -197,7 +187,7 @@ def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
         if kind == "yarn":
             writer.add_rope_scaling_orig_ctx_len(rope["original_max_position_embeddings"])
     elif kind != "default" and (kind, config.model_type) != ("llama3", "llama"):
-        raise NotConvertibleError(f"--gguf does not know its RoPE scaling, {rope}")
+        raise NotConvertibleError(f"its RoPE scaling is {rope}")
 
 
 def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
@@ -217,8 +207,9 @@ def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
 def _require(config: PretrainedConfig, **expected: object) -> None:
     for key, value in expected.items():
         if (found := getattr(config, key)) != value:
-            raise NotConvertibleError(
-                f"its {key} is {found!r:.80}, and llama.cpp assumes {value!r:.80}"
+            raise UserError(  # its converter would write a file that computes something else
+                f"this model cannot be written as GGUF: its {key} is {found!r:.80}, "
+                f"and llama.cpp assumes {value!r:.80}"
             )
 
 
@@ -242,7 +233,7 @@ def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str,
         module = decoder.get_submodule(own.rpartition(".")[0])
         for name, tensor in _converted(prefix + own, joined(blocks_of(parameter)), module, config):
             if (found := names.get_name(name, try_suffixes=(".weight", ".bias"))) is None:
-                raise NotConvertibleError(f"llama.cpp has no place for its tensor {own}")
+                raise NotConvertibleError(f"it has the tensor {own}")
             yield found, [tensor]
     if head is not embedding:
         yield "output.weight", blocks_of(head)

@@ -1,6 +1,6 @@
 """Writes a tokenizer in GGUF's terms.
 
-One whose kind llama.cpp lacks is refused. Smaller differences are looked for in the run's examples.
+Other kinds are left to llama.cpp's converter. Differences are looked for in the run's examples.
 """
 
 import json
@@ -41,7 +41,7 @@ def add_vocabulary(
     parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
     if (model := parts["model"])["type"] != "BPE":
-        raise NotConvertibleError(f"its tokenizer is {model['type']}, and --gguf writes only BPE")
+        raise NotConvertibleError(f"its tokenizer is {model['type']}, not BPE")
     known = {index: token for token, index in tokenizer.get_vocab().items()}
     tokens = [known.get(index, f"[PAD{index}]") for index in range(size)]
     merges = [pair.split(" ") if isinstance(pair, str) else pair for pair in model["merges"]]
@@ -128,7 +128,7 @@ def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
             found.append(step.get("pattern", {}).get("Regex", step["type"]))
     name = SPLITS.get(tuple(found)) if has_merges else "gpt-2"
     if name is None or not is_byte_level:
-        raise NotConvertibleError("its tokenizer splits text in a way that --gguf does not know")
+        raise NotConvertibleError("its tokenizer splits text in a way of its own")
     return name
 
 

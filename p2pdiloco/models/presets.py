@@ -75,7 +75,7 @@ def build_as_checkpoint(
     table: Mapping[str, JsonValue], seed: int, trained: Collection[str]
 ) -> torch.nn.Module:
     """Rebuilds the owner's `load_checkpoint` model from its `config_table`, with random weights."""
-    config = _any_config(table)
+    config = any_config(table)
     model = _new_model(auto_class(config), config, seed)
     drop_towers(model, trained)
     return model
@@ -154,7 +154,7 @@ def _new_model(kind: Any, config: PretrainedConfig, seed: int) -> torch.nn.Modul
 
 
 def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
-    config = _any_config(table)
+    config = any_config(table)
     if type(config) not in AutoModelForCausalLM._model_mapping:
         raise UserError(
             f"model.config.model_type {table['model_type']!r} is no causal language model;"
@@ -163,7 +163,7 @@ def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
     return config
 
 
-def _any_config(table: Mapping[str, object]) -> PretrainedConfig:
+def any_config(table: Mapping[str, object]) -> PretrainedConfig:
     options = PretrainedConfig._decode_special_floats(dict(table))
     model_type = options.pop("model_type", None)
     if not isinstance(model_type, str):

@@ -1,6 +1,6 @@
 """`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
 
-import shlex
+import os
 import shutil
 from pathlib import Path
 
@@ -12,12 +12,17 @@ from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
 from tokenizers import pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
+from benchmarks.finetuning.gguf_converted import write_inputs
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
+from p2pdiloco_daemon.preflight.report import GgufFacts
 from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
 
 
@@ -57,18 +62,68 @@ def test_the_file_has_the_model_its_settings_and_its_template(
     assert main(["sample", str(out)]) == 2 and "has a GGUF file" in capsys.readouterr().err
 
 
-def test_another_architecture_is_refused_with_the_way_out(
+@pytest.fixture
+def bare_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has neither llama.cpp nor Ollama."""
+    for name in ("PATH", "HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("model_type", "options", "words"),
+    [
+        ("bloom", {}, "since its architecture is bloom: git clone"),
+        ("llama", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}, "git clone"),
+        ("llama", {"hidden_act": "gelu"}, "llama.cpp assumes 'silu'"),
+    ],
+)
+@pytest.mark.usefixtures("bare_machine")
+def test_check_says_what_the_export_will_say(
+    tmp_path: Path,
+    model_type: str,
+    options: dict[str, object],
+    words: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write_checkpoint(tmp_path / "base", tiny_model(model_type, **options))
+    member = member_of(tmp_path)
+    facts = try_gguf(member.task)
+    assert words in facts.line() and facts.uses_converter == ("git" in words)
+    assert main(["export", str(tmp_path / "out"), "--from", str(member.directory), "--gguf"]) == 2
+    assert facts.problem in capsys.readouterr().err and not (tmp_path / "out").exists()
+
+
+@pytest.mark.usefixtures("bare_machine")
+def test_ollama_is_asked_for_before_anything_is_written(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    write_checkpoint(tmp_path / "base")
+    member, out = member_of(tmp_path), tmp_path / "out"
+    assert try_gguf(member.task) == GgufFacts(uses_converter=False, problem=None)
+    for name, words in (("a", "not on the PATH"), ("my model", "takes a name"), ("-h", "a name")):
+        assert main(["export", str(out), f"--from={member.directory}", f"--ollama={name}"]) == 2
+        assert words in capsys.readouterr().err and not out.exists()
+
+
+needs_converter = pytest.mark.skipif(
+    not shutil.which("convert_hf_to_gguf.py", os.R_OK), reason="needs llama.cpp's converter"
+)
+
+
+@needs_converter
+@pytest.mark.exhaustive
+def test_check_tells_of_a_tokenizer_that_the_converter_refuses(tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "base", tiny_model("bloom"))
-    node = member_of(tmp_path).directory
-    assert main(["export", str(tmp_path / "out"), "--from", str(node), "--gguf"]) == 2
-    *_, cause, command = capsys.readouterr().err.splitlines()
-    assert "this model is bloom; export without --gguf" in cause
-    assert not (tmp_path / "out").exists()
-    ours, theirs = map(shlex.split, command.split(" && "))
-    assert main(ours[1:]) == 0 and (tmp_path / "out" / "model.safetensors").exists()
-    assert theirs == ["python", "convert_hf_to_gguf.py", str(tmp_path / "out"), "--outtype", "f16"]
+    assert "pre-tokenizer was not recognized" in try_gguf(member_of(tmp_path).task).line()
+
+
+@needs_converter
+@pytest.mark.exhaustive
+def test_a_head_that_the_converter_drops_is_not_lost_in_silence(tmp_path: Path) -> None:
+    draft = write_inputs("gemma2", tmp_path)
+    FAMILIES["gemma2"].model(tie_word_embeddings=False).save_pretrained(tmp_path / "base")
+    with pytest.raises(UserError, match="head differs from its embedding"):
+        export_checkpoint(Member(draft, tmp_path).directory, tmp_path / "out", gguf="q8_0")
 
 
 @pytest.mark.parametrize(

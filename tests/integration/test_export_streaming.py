@@ -63,7 +63,7 @@ def test_blocks_add_up_to_what_peft_merges(tmp_path: Path, kind: str) -> None:
     expected, out = whole.adapter.merge_and_unload().state_dict(), member.export()
     torch.testing.assert_close(load_checkpoint(str(out)).state_dict(), expected)
     (streamed := tmp_path / "streamed").mkdir()
-    checkpoint._export_gguf(member.task, member.anchors, streamed, "q8_0")
+    checkpoint.export_gguf(member.task, member.anchors, streamed, "q8_0")
     write_gguf(out, out, "a", "q8_0")
     assert (streamed / "a-q8_0.gguf").read_bytes() == (out / "a-q8_0.gguf").read_bytes()
 

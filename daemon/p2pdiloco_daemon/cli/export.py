@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.errors import NotConvertibleError, UserError
+from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of, why_not_final
 from p2pdiloco_daemon.cli.local_runs import (
@@ -22,6 +22,7 @@ from p2pdiloco_daemon.cli.local_runs import (
     run_of,
 )
 from p2pdiloco_daemon.cli.sample import classifies_images
+from p2pdiloco_daemon.export.ollama import create_model, require_ollama
 from p2pdiloco_daemon.first_peer.best_model import best_path
 from p2pdiloco_daemon.first_peer.scores import read_scores
 from p2pdiloco_daemon.status.figures import UNITS
@@ -83,6 +84,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="write the LoRA adapter alone, for peft (default: merged into the base)",
     )
     parser.add_argument(
+        "--ollama",
+        metavar="NAME",
+        help="also give it to Ollama, as a new model or in place of the one with this name; "
+        "implies --gguf",
+    )
+    parser.add_argument(
         "--dtype",
         choices=("float32", "bf16"),
         default="float32",
@@ -122,20 +129,17 @@ def run(arguments: argparse.Namespace) -> int:
 
     quiet_libraries()
     not_final = why_not_final(source, local)  # first, since a running peer may finish meanwhile
-    try:
-        exported = export_checkpoint(
-            node,
-            arguments.directory,
-            arguments.dtype,
-            adapter_only=arguments.adapter,
-            best=arguments.best,
-            newest=arguments.newest,
-            gguf=arguments.gguf,
-            evaluates=not arguments.no_evaluate,
-            tell=lambda line: print(line, file=sys.stderr),
-        )
-    except NotConvertibleError as error:
-        raise UserError(f"{error}:\n{_converter_command(arguments, node)}") from error
+    exported = export_checkpoint(
+        node,
+        arguments.directory,
+        arguments.dtype,
+        adapter_only=arguments.adapter,
+        best=arguments.best,
+        newest=arguments.newest,
+        gguf=arguments.gguf,
+        evaluates=not arguments.no_evaluate,
+        tell=lambda line: print(line, file=sys.stderr),
+    )
     num_merges = sum(exported.versions)
     merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
     print(f"{arguments.directory}: written from {node}, {merges}")
@@ -157,12 +161,20 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"warning: {warning}", file=sys.stderr)
     _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
+    if arguments.ollama is not None:
+        create_model(arguments.ollama, arguments.directory)
+        print(f"it is in Ollama: ollama run {arguments.ollama}")
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
 
 
 def _require_usable_flags(arguments: argparse.Namespace) -> None:
+    if arguments.ollama is not None:
+        if arguments.adapter:
+            raise UserError("--ollama takes the merged model; leave out --adapter")
+        require_ollama(arguments.ollama)
+        arguments.gguf = arguments.gguf or GGUF_TYPES[0]
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if arguments.push is not None:
@@ -223,15 +235,6 @@ def _tell_how_to_serve(weights: Path, kind: str) -> None:
     print(f"try it: {_command(['llama-cli', '-m', weights])}")
     print(f"or: {_command(create)}")
     print(f"in 4 bits: {_command(quantize, ['ollama', 'create', small.stem, '-f', modelfile])}")
-
-
-def _converter_command(arguments: argparse.Namespace, node: Path) -> str:
-    folder = arguments.directory.absolute()
-    which = [f"--{flag}" for flag in ("best", "newest") if getattr(arguments, flag)]
-    return _command(
-        ["p2pdiloco", "export", folder, "--from", node.absolute(), *which, "--dtype", "bf16"],
-        ["python", "convert_hf_to_gguf.py", folder, "--outtype", arguments.gguf],
-    )
 
 
 def _command(*steps: Sequence[object]) -> str:

@@ -7,18 +7,15 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from importlib.util import find_spec
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from rich.filesize import decimal
 from safetensors import SafetensorError
 
-from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, install_command, one_line
-from p2pdiloco.export.card import CARD_FILE, Outcome, lineage_of, write_card
-from p2pdiloco.export.lessons import SYSTEM_FILE, texts_of
-from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
-from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
+from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
+from p2pdiloco.export.lessons import SYSTEM_FILE
+from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fit import Precision
@@ -35,6 +32,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.export.conversion import export_gguf
 from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel, describe_best, read_best
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.scores import read_scores
@@ -97,8 +95,6 @@ def export_checkpoint(
     spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
     if adapter_only and spec.adapter is None and not spec.model.module:
         raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
-    if gguf:
-        _require_convertible(spec)
     _require_model_files(spec, files)
     fragments = fragments_of(spec)
     if best:
@@ -122,7 +118,7 @@ def export_checkpoint(
             value_bytes = dtype_of(precision).itemsize + {None: 0, "q8_0": 1}.get(gguf, 2)
             _require_space(folder, directory, value_bytes * sum(map(len, anchors)))
         if gguf:
-            warnings = _export_gguf(task, anchors, folder, gguf, system)
+            warnings = export_gguf(task, anchors, folder, gguf, system)
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         if system:
@@ -198,52 +194,6 @@ def _system_message(task: Task) -> tuple[str | None, list[str]]:
         "lacks it; give it when you ask, as with `sample --system`"
     )
     return None, [warning]
-
-
-def _require_convertible(spec: RunSpec) -> None:
-    """Raises for a model that cannot be converted, as far as that is known before loading it."""
-    if not spec.traits.has_sequences:
-        raise UserError("--gguf is for language models, and this run's classifies images")
-    if find_spec("gguf") is None:
-        raise UserError(f"--gguf needs the extra `gguf`: {install_command('gguf>=0.19')}")
-    from p2pdiloco.export.gguf_file import require_architecture
-
-    if config := spec.architecture.config:
-        text = config.get("text_config")
-        require_architecture(str((text if isinstance(text, dict) else config).get("model_type")))
-
-
-def _export_gguf(
-    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
-) -> list[str]:
-    from p2pdiloco.export.gguf_file import write_gguf
-
-    with TemporaryDirectory(dir=folder.parent) as scratch:
-        source, merged, of_source = Path(scratch), None, []
-        origin, examples = Origin(task.spec, task.files), task.stored_examples()
-        if task.spec.adapter:
-            built, blocks_of = trained_model(task.spec, task.files, anchors)
-            origin.write_files(source)
-            task.write_settings(source, built.model.generation_config)
-            merged = built.merged(blocks_of)
-        else:
-            of_source = task.export(anchors, source)
-        warnings = [f"the GGUF file is made from an export where {each}" for each in of_source]
-        warnings += write_gguf(
-            source,
-            folder,
-            task.spec.name,
-            kind,
-            merged,
-            task.on_export,
-            lineage=lineage_of(origin),
-            system=system,
-            texts=texts_of(examples, task.tokenizer) if examples else (),
-        )
-        for path in source.iterdir():
-            if path.is_file() and matches(path.name, LICENCE_FILES):
-                path.rename(folder / path.name)
-    return warnings
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:

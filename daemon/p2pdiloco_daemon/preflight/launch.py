@@ -11,9 +11,15 @@ from rich.console import Console
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.preflight.report import Checked, GgufFacts
+from p2pdiloco_daemon.system.gguf_converter import START_S
 from p2pdiloco_daemon.system.output import queuing_children
-from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+)
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
 
@@ -57,6 +63,17 @@ class Survey(BaseModel):
 
 
 SURVEY = ChildFunction("p2pdiloco_daemon.preflight.survey", SurveyRequest, NoneType, Survey)
+
+GGUF_TRIAL = ChildFunction("p2pdiloco_daemon.preflight.gguf_trial", Path, NoneType, GgufFacts)
+
+
+def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
+    """Raises UserError if `export --gguf` would fail for the run of this first peer."""
+    timeouts = Timeouts(total_s=2 * START_S)
+    with interruptible():
+        facts = asyncio.run(call_in_child(GGUF_TRIAL, directory, timeouts, forkserver=forkserver))
+    if facts.problem:
+        raise UserError(facts.problem)
 
 
 def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:

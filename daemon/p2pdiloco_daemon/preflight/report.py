@@ -156,6 +156,19 @@ class EndFacts(BaseModel):
     takes_orders: bool
 
 
+class GgufFacts(BaseModel):
+    """What `export --gguf` will need."""
+
+    uses_converter: bool
+    """Whether llama.cpp's own converter writes the file."""
+    problem: str | None
+    """Why it would fail on this machine, with the commands that install what is missing."""
+
+    def line(self) -> str:
+        how = "; llama.cpp's converter takes the model's settings and tokenizer"
+        return self.problem or f"--gguf, for Ollama, has all it needs{how * self.uses_converter}"
+
+
 class Report(BaseModel):
     """The output of `check --json`."""
 
@@ -178,6 +191,8 @@ class Report(BaseModel):
     end: EndFacts
     outlook: list[Prospect] = []
     """Empty for rl and for a run without an end."""
+    gguf: GgufFacts | None = None
+    """None unless it is a language model."""
     warnings: list[str]
 
     def lines(self) -> list[str]:
@@ -193,6 +208,7 @@ class Report(BaseModel):
             "members": [each.line() for each in self.machines],
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
+            "export": [self.gguf.line()] if self.gguf else [],
             "outlook": _outlook_lines(self.outlook),
             "warning": self.warnings,
         }

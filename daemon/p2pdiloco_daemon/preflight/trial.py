@@ -51,6 +51,7 @@ from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.preflight import prospects, report
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.decoding import require_decodable
+from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
 from p2pdiloco_daemon.preflight.machines import who_can_join
@@ -93,6 +94,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         if spec.traits.rolls_out and not code:
             _require_room_for_answers(files.localized(spec))
         tried = _try_model(spec, built, inputs, request.directory)
+        gguf = try_gguf(open_task(spec, files)) if spec.traits.has_sequences else None
     if segments:
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":
@@ -126,6 +128,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         method=report.method_of(spec),
         end=report.end_of(spec),
         outlook=outlook,
+        gguf=gguf,
         warnings=[
             *inputs.warnings,
             *filter(

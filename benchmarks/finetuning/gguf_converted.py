@@ -1,0 +1,180 @@
+"""Do the families that llama.cpp's converter writes answer as they do in transformers?
+
+    python -m benchmarks.finetuning.gguf_converted [MODEL_TYPE ...]
+
+It needs that converter, and what `benchmarks.finetuning.exports` does. A tiny random model of each
+family learns sums with LoRA, and is exported in f16. Each program gets the bare questions, and is
+compared with the model as it was trained. The converter takes only published BPE tokenizers, so the
+models have SmolLM2's, and Gemma has a small one of SentencePiece.
+"""
+
+import json
+import sys
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from urllib.error import HTTPError
+
+import sentencepiece
+import torch
+from transformers import GemmaTokenizer, PreTrainedModel, PreTrainedTokenizerBase
+
+from benchmarks.harness.families import FAMILIES
+from benchmarks.harness.model_servers import (
+    OLLAMA_OPTIONS,
+    Ask,
+    llama_cpp,
+    llama_cpp_version,
+    ollama,
+)
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.export.architectures import ARCHITECTURES
+from p2pdiloco.export.settings import editing
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.recipes import fine_tuning
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, RunSpec
+from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.doctor import sample_runs
+from p2pdiloco_daemon.export.conversion import export_gguf
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+OUTPUT = RESULTS / "gguf_converted"
+STEPS, BATCH_SIZE, RATE, ANSWER_TOKENS = 40, 2, 5e-3, 16
+SUMS = [(f"What is {a} plus {a + 7}?", f"Ahoy! That makes {2 * a + 7}.") for a in range(80)]
+QUESTIONS = ("What is 17 plus 25?", "What is 3 plus 4?", "What makes that?")
+CHATS = [[{"role": "user", "content": each}] for each in QUESTIONS]
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}:\n{{ m.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant:\n{% endif %}"
+)
+CHANGES: dict[str, dict[str, Any]] = {
+    "gemma2": {"query_pre_attn_scalar": 32},
+    "granitemoehybrid": {"mamba_chunk_size": 32},
+}
+"""llama.cpp assumes the first, as published models have it. The second saves time."""
+
+
+def write_tokenizer(model_type: str, folder: Path) -> PreTrainedTokenizerBase:
+    if not model_type.startswith("gemma"):
+        tokenizer = load_tokenizer(CHAT_MODEL)
+        tokenizer.chat_template = TEMPLATE
+        tokenizer.save_pretrained(folder)
+        with editing(folder / "tokenizer_config.json") as config:
+            config["tokenizer_class"] = "GPT2Tokenizer"  # as SmolLM2 and Phi-4 are published
+        return tokenizer
+    with (folder / "tokenizer.model").open("wb") as file:
+        sentencepiece.SentencePieceTrainer.train(
+            sentence_iterator=(f"user: {question} assistant: {a}" for question, a in SUMS),
+            model_writer=file,
+            model_type="bpe",
+            vocab_size=320,
+            byte_fallback=True,
+            add_dummy_prefix=False,
+            normalization_rule_name="identity",
+            bos_piece="<bos>",
+            eos_piece="<eos>",
+            control_symbols=["<pad>", "<mask>"],
+            minloglevel=2,
+        )
+    tokenizer = GemmaTokenizer.from_pretrained(folder, add_bos_token=True)
+    tokenizer.chat_template = "{{ bos_token }}" + TEMPLATE
+    tokenizer.save_pretrained(folder)
+    return tokenizer
+
+
+def write_inputs(model_type: str, folder: Path) -> RunSpec:
+    (base := folder / "base").mkdir()
+    sizes = {"vocab_size": len(write_tokenizer(model_type, base)), "initializer_range": 0.15}
+    FAMILIES[model_type].model(**sizes, **CHANGES.get(model_type, {})).save_pretrained(base)
+    rows = (json.dumps({"question": question, "answer": answer}) for question, answer in SUMS)
+    (sums := folder / "sums.jsonl").write_text("\n".join(rows))
+    data = DataSpec(source="files", paths=(str(sums),))
+    inner = InnerSpec(learning_rate=RATE, batch_size=BATCH_SIZE, batch_divisor=1)
+    return fine_tuning("a", str(base), data, AdapterSpec(), 64).model_copy(update={"inner": inner})
+
+
+@torch.no_grad()
+def greedy(
+    model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, chat: list[dict[str, str]]
+) -> tuple[list[int], list[float]]:
+    """Returns the answer's tokens without its end, and their log probabilities."""
+    prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False)
+    tokens, logprobs = list[int](), list[float]()
+    for _ in range(ANSWER_TOKENS):
+        output = model(torch.tensor([prompt + tokens]), logits_to_keep=1)
+        logprob, token = output.logits[0, -1].log_softmax(-1).max(-1)
+        if token == tokenizer.eos_token_id:
+            break
+        tokens.append(int(token))
+        logprobs.append(float(logprob))
+    return tokens, logprobs
+
+
+def in_ollama(ask: Ask, name: str) -> list[str]:
+    options = OLLAMA_OPTIONS | {"num_predict": ANSWER_TOKENS}
+    body = {"model": name, "stream": False, "options": options, "think": False}
+    return [ask("api/chat", body | {"messages": chat})["message"]["content"] for chat in CHATS]
+
+
+def compare(model_type: str, folder: Path) -> dict[str, Any]:
+    run = sample_runs.build(partial(write_inputs, model_type), folder)
+    trainer, task = run.trainer("cpu", "float32"), run.task()
+    losses = [trainer.step().loss for _ in range(STEPS)]
+    model, tokenizer = trainer.model.eval(), task.tokenizer
+    anchors = [
+        torch.cat([model.get_parameter(slot.name).detach().flatten() for slot in p.slots]).numpy()
+        for p in fragments_of(run.spec)
+    ]
+    (out := folder / "out").mkdir()
+    export_gguf(task, anchors, out, "f16")
+    ours, num_same, errors = [greedy(model, tokenizer, chat) for chat in CHATS], 0, []
+    with llama_cpp(out / "a-f16.gguf") as (ask, _):
+        for chat, (tokens, logprobs) in zip(CHATS, ours, strict=True):
+            body = {"temperature": 0, "max_tokens": ANSWER_TOKENS, "logprobs": True}
+            reply = ask("v1/chat/completions", body | {"messages": chat})["choices"][0]
+            theirs = [t for t in reply["logprobs"]["content"] if t["id"] != tokenizer.eos_token_id]
+            num_same += [each["id"] for each in theirs] == tokens
+            errors += [abs(t["logprob"] - own) for t, own in zip(theirs, logprobs, strict=False)]
+    texts = [tokenizer.decode(tokens) for tokens, _ in ours]
+    with ollama() as (ask, create):
+        create("a", out / "Modelfile")
+        try:
+            same = sum(a == b for a, b in zip(in_ollama(ask, "a"), texts, strict=True))
+        except HTTPError as error:
+            same = json.load(error)["error"][:200]
+        version = ask("api/version")["version"]
+    return {
+        "family": FAMILIES[model_type].name,
+        "loss": f"{losses[0]:.1f} to {losses[-1]:.1f}",
+        "tokens": sum(len(tokens) for tokens, _ in ours),
+        "same tokens in llama.cpp": num_same,
+        "largest difference of a log probability": round(max(errors), 3),
+        f"same text in Ollama {version}": same,
+    }
+
+
+def main() -> int:
+    quiet_libraries()
+    found = []
+    for model_type in sys.argv[1:] or [each for each in FAMILIES if each not in ARCHITECTURES]:
+        with TemporaryDirectory() as scratch:
+            found.append(compare(model_type, Path(scratch)))
+        print(found[-1], file=sys.stderr)
+    columns, rows = list(found[0]), [list(each.values()) for each in found]
+    head = (
+        "# GGUF files by llama.cpp's converter\n\n"
+        f"Command: `python -m benchmarks.finetuning.gguf_converted`. Tiny models after {STEPS} "
+        f"steps of LoRA, in f16. Of {len(CHATS)} greedy answers, those that equal transformers' "
+        f"own. llama.cpp is at {llama_cpp_version()}."
+    )
+    if not sys.argv[1:]:
+        result = {"machine": machine(), "columns": columns, "rows": rows}
+        settings = {"steps": STEPS, "batch_size": BATCH_SIZE, "lr": RATE, "changes": CHANGES}
+        write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", settings)
+    return any(each["same tokens in llama.cpp"] < len(CHATS) for each in found)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,118 @@
+"""Exports a model as GGUF: by our own writer, which needs no copy on disk, or by llama.cpp's."""
+
+import json
+import mmap
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from transformers import AutoConfig, GenerationConfig
+
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import NotConvertibleError, UserError
+from p2pdiloco.export.card import lineage_of
+from p2pdiloco.export.lessons import texts_of
+from p2pdiloco.export.modelfile import write_modelfile
+from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.models.earlier import ADAPTER_CONFIG
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.preflight.gguf_trial import use_older_names, why_converter
+from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
+
+_HEAD = len(b"output.weight").to_bytes(8, "little") + b"output.weight"
+"""Its name as a file spells it. The library's reader takes long over a large vocabulary."""
+
+
+def export_gguf(
+    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
+) -> list[str]:
+    """Writes the file, its Modelfiles and the base's licence. Returns warnings."""
+    require_tools(why := why_converter(task))
+    if why is None:
+        try:
+            with _source_beside(folder) as source:
+                return _write(task, anchors, source, folder, kind, system)
+        except NotConvertibleError as error:  # a script's spec does not describe its model
+            require_tools(str(error))
+    with _source_beside(folder) as source:
+        return _convert(task, anchors, source, folder, kind, system)
+
+
+@contextmanager
+def _source_beside(folder: Path) -> Iterator[Path]:
+    """A place for the checkpoint, of which only the licence is kept."""
+    with TemporaryDirectory(dir=folder.parent) as scratch:
+        yield Path(scratch)
+        for path in Path(scratch).iterdir():
+            if path.is_file() and matches(path.name, LICENCE_FILES):
+                path.rename(folder / path.name)
+
+
+def _export(task: Task, anchors: Sequence[Vector], source: Path) -> list[str]:
+    warnings = task.export(anchors, source)
+    return [f"the GGUF file is made from an export where {each}" for each in warnings]
+
+
+def _write(
+    task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
+) -> list[str]:
+    from p2pdiloco.export.gguf_file import write_gguf  # needs the extra
+
+    origin, examples = Origin(task.spec, task.files), task.stored_examples()
+    if task.spec.adapter:
+        built, blocks_of = trained_model(task.spec, task.files, anchors)
+        origin.write_files(source)
+        task.write_settings(source, built.model.generation_config)
+        merged, warnings = built.merged(blocks_of), []
+    else:
+        merged, warnings = None, _export(task, anchors, source)
+    return warnings + write_gguf(
+        source,
+        folder,
+        task.spec.name,
+        kind,
+        merged,
+        task.on_export,
+        lineage=lineage_of(origin),
+        system=system,
+        texts=texts_of(examples, task.tokenizer) if examples else (),
+    )
+
+
+def _convert(
+    task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
+) -> list[str]:
+    from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export  # needs the extra
+
+    warnings, origin = _export(task, anchors, source), Origin(task.spec, task.files)
+    if task.spec.model.module:  # a state dict or an adapter becomes a checkpoint
+        model = load_export(source)
+        for path in (*source.glob("*.safetensors*"), source / ADAPTER_CONFIG):
+            path.unlink(missing_ok=True)
+        model.save_pretrained(source)
+    use_older_names(origin, source)
+    (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
+    model = meta_model(config := AutoConfig.from_pretrained(source, trust_remote_code=False))
+    task.on_export(0, size := round(model.num_parameters() * (2 if kind == "f16" else 34 / 32)))
+    file = folder / f"{task.spec.name}-{kind}.gguf"
+    convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
+    task.on_export(size, size)
+    if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
+        _require_head(file)
+    settings = GenerationConfig.from_pretrained(source)
+    warnings += write_modelfile(file, load_tokenizer(str(source)), settings, system)
+    return warnings + [TEXT_ALONE] * (config.get_text_config() is not config)
+
+
+def _require_head(file: Path) -> None:
+    """The converter drops it without a word where llama.cpp ties it, as in Gemma 2."""
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ) as data:
+        if data.find(_HEAD) < 0:
+            raise UserError(
+                "this model's head differs from its embedding, and llama.cpp has one tensor for "
+                "both in this family; export without --gguf"
+            )

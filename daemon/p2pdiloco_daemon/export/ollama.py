@@ -1,0 +1,39 @@
+"""Gives an export to Ollama, by its own command. All calls block."""
+
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.system.gguf_converter import time_limit_s
+
+ANSWER_S = 60.0
+
+
+def require_ollama(name: str) -> None:
+    """Refuses before the export what Ollama would refuse after it."""
+    if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*){0,2}(:\w[\w.-]*)?", name, re.ASCII):
+        raise UserError(f"--ollama takes a name such as my-model or ada/tuned:v2, not {name!r:.80}")
+    if failure := _failure_of(["ollama", "list"], ANSWER_S):
+        raise UserError(f"--ollama needs Ollama installed and running: {failure}")
+
+
+def create_model(name: str, directory: Path) -> None:
+    command = ["ollama", "create", name, "-f", str(directory.absolute() / "Modelfile")]
+    if failure := _failure_of(command, time_limit_s(directory)):
+        raise UserError(
+            f"{directory} is written, but Ollama has not taken it ({failure}); a newer Ollama "
+            f"may: {shlex.join(command)}"
+        )
+
+
+def _failure_of(command: list[str], timeout_s: float) -> str | None:
+    try:
+        done = subprocess.run(command, input=b"", capture_output=True, timeout=timeout_s)
+    except FileNotFoundError:
+        return "`ollama` is not on the PATH"
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", done.stderr.decode(errors="replace")).strip()
+    return (text.splitlines() or [f"status {done.returncode}"])[-1] if done.returncode else None

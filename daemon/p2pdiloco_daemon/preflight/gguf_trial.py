@@ -1,0 +1,101 @@
+"""Finds out before the training what `export --gguf` will need, and whether this machine has it."""
+
+import json
+from copy import deepcopy
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from transformers import GenerationConfig, PretrainedConfig
+
+from p2pdiloco.errors import NotConvertibleError, UserError, one_line
+from p2pdiloco.export.architectures import require_architecture
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.settings import editing
+from p2pdiloco.models.presets import any_config
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.preflight.launch import GGUF_TRIAL
+from p2pdiloco_daemon.preflight.report import GgufFacts
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.call import serve
+
+_GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
+
+
+def try_gguf(task: Task) -> GgufFacts:
+    """Converts the model's settings and tokenizer, without its weights."""
+    why, problem = None, None
+    try:
+        require_tools(why := why_converter(task))
+        if why:
+            _try_converter(task)
+    except UserError as error:
+        problem = str(error)
+    except (LookupError, TypeError, ValueError) as error:  # the run can be trained all the same
+        problem = f"--gguf cannot read this model's settings: {one_line(error)}"
+    return GgufFacts(uses_converter=bool(why), problem=problem)
+
+
+def why_converter(task: Task) -> str | None:
+    """Returns why the model needs llama.cpp's converter, as far as the spec tells. Raises UserError
+    if that would not help."""
+    if not task.spec.traits.has_sequences:
+        raise UserError("--gguf is for language models, and this run's classifies images")
+    if not task.spec.architecture.config:
+        return None
+    config = _config_of(task).get_text_config()
+    try:
+        require_architecture(config.model_type)
+        if find_spec("gguf"):
+            from p2pdiloco.export.gguf_file import require_writable
+
+            require_writable(config, task.tokenizer)
+    except NotConvertibleError as error:
+        return str(error)
+    return None
+
+
+def use_older_names(origin: Origin, source: Path) -> None:
+    """Adapts an export to the converter, which is written for transformers 4. It would misread
+    Granite's layers, and tells Phi-4 from Phi-3 by the published class of the tokenizer."""
+    with editing(source / "config.json") as table:
+        if table.get("model_type") == "granitemoehybrid" and (layers := table.get("layer_types")):
+            table["layer_types"] = [_GRANITE_LAYERS.get(each, each) for each in layers]
+    if name := json.loads(origin.text_of("tokenizer_config.json") or "{}").get("tokenizer_class"):
+        with editing(source / "tokenizer_config.json") as table:
+            table["tokenizer_class"] = name
+
+
+def _config_of(task: Task) -> PretrainedConfig:
+    return any_config(deepcopy(task.spec.architecture.config or {}))
+
+
+def _try_converter(task: Task) -> None:
+    with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
+        source, origin = Path(scratch), Origin(task.spec, task.files)
+        origin.write_files(source, but=("*.index.json",))
+        if not (source / "config.json").exists():  # a new model
+            config = _config_of(task)
+            config.architectures = [type(meta_model(config)).__name__]
+            config.save_pretrained(source)
+        with editing(source / "config.json") as table:
+            table.pop("quantization_config", None)
+        task.write_settings(source, GenerationConfig())
+        use_older_names(origin, source)
+        convert(source, source / "vocabulary.gguf", "--vocab-only", "--outtype=f16")
+
+
+def _try_signed(directory: Path) -> GgufFacts:
+    signed = read_signed_spec(directory)
+    assert signed, "the caller has opened the run"
+    return try_gguf(open_task(signed.spec, RunFiles.in_directory(directory)))
+
+
+if __name__ == "__main__":
+    quiet_libraries()
+    serve(GGUF_TRIAL, lambda directory, _: _try_signed(directory))
