@@ -6,11 +6,13 @@ Both stay within the trained sequence length, since RoPE fails beyond it.
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from inspect import signature
+from itertools import takewhile
 from typing import TypeVar
 
 import numpy as np
 import torch
-from transformers import PreTrainedModel
+from transformers import MaxTimeCriteria, PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
@@ -118,26 +120,58 @@ def sample_text(
 
 
 def greedy_tokens(
-    model: PreTrainedModel, prompt: Sequence[int], num_max: int, ends: Sequence[int], time_s: float
-) -> tuple[list[int], bool]:
-    """Returns the likeliest tokens up to one of `ends` or the model's own end tokens, and whether
-    a limit has cut them short. The time is checked after each token."""
-    own = model.generation_config.eos_token_id
+    model: PreTrainedModel,
+    prompts: Sequence[Sequence[int]],
+    limits: Sequence[int],
+    ends: Sequence[int],
+    time_s: float,
+) -> list[tuple[list[int], bool]]:
+    """Returns for each prompt the likeliest tokens up to one of `ends` or the model's own end
+    tokens, and whether its limit or the time has cut them short. They are one batch, since a base
+    in 4 bits may be unpacked for each pass."""
+    if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
+        return [  # it may read padding, as RWKV does
+            greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]
+            for prompt, limit in zip(prompts, limits, strict=True)
+        ]
+    own, timer = model.generation_config.eos_token_id, MaxTimeCriteria(time_s)
     ends = [*ends, *([own] if isinstance(own, int) else own or ())]
+    answers, is_cut = [list[int]() for _ in prompts], [True for _ in prompts]
+    # A row leaves the batch at its limit, or it would run past the model's last position.
+    while rows := [n for n, limit in enumerate(limits) if is_cut[n] and len(answers[n]) < limit]:
+        num_max = min(limits[n] - len(answers[n]) for n in rows)
+        written = _generate(model, [[*prompts[n], *answers[n]] for n in rows], num_max, ends, timer)
+        for n, tokens in zip(rows, written, strict=True):
+            answers[n] += takewhile(lambda token: token not in ends, tokens)
+            is_cut[n] = set(ends).isdisjoint(tokens)
+        if len(written[0]) < num_max:  # the time is up, or all have ended
+            break
+    return list(zip(answers, is_cut, strict=True))
+
+
+def _generate(
+    model: PreTrainedModel,
+    rows: Sequence[list[int]],
+    num_max: int,
+    ends: Sequence[int],
+    timer: MaxTimeCriteria,
+) -> list[list[int]]:
+    width = max(map(len, rows))
     with evaluating(model) as device:
-        inputs = torch.tensor([prompt], device=device)
-        written: list[int] = model.generate(
-            inputs,
-            attention_mask=torch.ones_like(inputs),
+        padded = torch.tensor([[-1] * (width - len(row)) + row for row in rows], device=device)
+        written: list[list[int]] = model.generate(
+            padded.clamp(min=0),
+            attention_mask=(padded >= 0).long(),
             max_new_tokens=num_max,
-            max_time=time_s,
+            stopping_criteria=[timer],
             eos_token_id=ends or None,
+            pad_token_id=0,
             do_sample=False,
             num_beams=1,
             repetition_penalty=1.0,
             use_cache=True,
-        )[0, len(prompt) :].tolist()
-    return (written[:-1], False) if written[-1] in ends else (written, True)
+        )[:, width:].tolist()
+    return written
 
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:

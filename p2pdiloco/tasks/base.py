@@ -91,11 +91,19 @@ class Task(ABC):
 
     def answer(self, model: PreTrainedModel, prompt: Prompt, time_s: float) -> tuple[str, bool]:
         """Returns the likeliest answer, and whether a limit has cut it short."""
-        start = list(prompt.tokens)
-        num_max = min(prompt.answer_tokens_max, self.spec.data.sequence_length + 1 - len(start))
-        tokens, is_cut = greedy_tokens(model, start, num_max, self.end_tokens(), time_s)
-        # Decoded behind the prompt, since some tokenizers drop a leading space.
-        return self._text_of(start + tokens)[len(self._text_of(start)) :], is_cut
+        return self.answers(model, [prompt], time_s)[0]
+
+    def answers(
+        self, model: PreTrainedModel, prompts: Sequence[Prompt], time_s: float
+    ) -> list[tuple[str, bool]]:
+        """The same for several prompts at once."""
+        starts, length = [list(each.tokens) for each in prompts], self.spec.data.sequence_length
+        limits = [min(each.answer_tokens_max, length + 1 - len(each.tokens)) for each in prompts]
+        written = greedy_tokens(model, starts, limits, self.end_tokens(), time_s)
+        return [  # decoded behind the prompt, since some tokenizers drop a leading space
+            (self._text_of(start + tokens)[len(self._text_of(start)) :], is_cut)
+            for start, (tokens, is_cut) in zip(starts, written, strict=True)
+        ]
 
     def _text_of(self, tokens: list[int]) -> str:
         return str(self.tokenizer.decode(tokens, skip_special_tokens=True))

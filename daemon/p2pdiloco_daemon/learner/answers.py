@@ -27,10 +27,8 @@ def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
     prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
     has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
     with parametrize.cached() if has_room else nullcontext():
-        return [
-            (_end_of(each.text.strip()), *task.answer(model, each, ANSWERS_S / len(prompts)))
-            for each in prompts
-        ]
+        answers = zip(prompts, task.answers(model, prompts, ANSWERS_S), strict=True)
+    return [(_end_of(prompt.text.strip()), *answer) for prompt, answer in answers]
 
 
 def _end_of(text: str) -> str:

@@ -28,7 +28,7 @@ def test_only_what_greedy_decoding_writes_is_a_match(
     model, right, wrong = LlamaForCausalLM(config), [], []
     for length in (4, 1, 3):
         prompt = list(range(5, 5 + 2 * length))
-        tokens = np.array(prompt + greedy_tokens(model, prompt, length, (), 600)[0])
+        tokens = np.array(prompt + greedy_tokens(model, [prompt], [length], (), 600)[0][0])
         places = np.arange(len(tokens))
         is_target = places >= len(prompt)
         right.append(Example(tokens, is_target))
