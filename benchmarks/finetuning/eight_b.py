@@ -54,8 +54,9 @@ from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.first_peer.owner_files import lock_after_commands
 from p2pdiloco_daemon.preflight import signing, trial
-from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES, MAC_FREE_SHARE
+from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 OUTPUT = RESULTS / "eight_b"
 SHAPE = {

@@ -11,6 +11,7 @@ from p2pdiloco_daemon.limits.estimates import (
     MemoryEstimate,
 )
 from p2pdiloco_daemon.system import wsl
+from p2pdiloco_daemon.system.memory import system_makes_room
 
 LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
 """The memory of a node with the smallest model."""
@@ -59,7 +60,8 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
         advice = more if is_in_reach else "join from a larger machine"
         if wsl.is_wsl() and not memory.is_container:
             advice = f"{wsl.MORE_MEMORY}; or {advice}"
-        return Finding("memory", Level.PROBLEM, text, advice)
+        level = Level.WARNING if system_makes_room(on_host) else Level.PROBLEM
+        return Finding("memory", level, text, advice)
     if memory.cap_bytes is not None and on_host > memory.cap_bytes:
         text += f", but its limit is {decimal(memory.cap_bytes)}"
         return Finding("memory", Level.PROBLEM, text, "raise it with `p2pdiloco limit --memory`")

@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections import Counter
 from collections.abc import Sequence
+from functools import cache
 
 import torch
 
@@ -94,7 +95,7 @@ def _why_unseen(maker: Maker) -> str:
 def unusable_gpus() -> dict[str, str]:
     """Returns the reason for each GPU that torch counts but cannot compute on. It makes no CUDA
     context."""
-    if torch.version.cuda is None:  # ROCm has no capabilities
+    if not (torch.version.cuda or torch.version.hip):
         return {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns of the same, at length
@@ -107,12 +108,31 @@ def _why_unusable(index: int) -> str | None:
         card, built_for = torch.cuda.get_device_properties(index), torch.cuda.get_arch_list()
     except RuntimeError as error:
         return f"does not start ({one_line(error)})"
+    if torch.version.hip:
+        kind = card.gcnArchName.partition(":")[0]
+        if kind in built_for or not (failure := _failure_of(f"cuda:{index}")):
+            return None
+        return (
+            f"({card.name}) is a {kind}, for which torch {torch.__version__} has no kernels "
+            f"({failure}); HSA_OVERRIDE_GFX_VERSION lends it a related card's, such as 10.3.0 "
+            "for an RX 6700"
+        )
     if not built_for or _has_code(built_for, 10 * card.major + card.minor):
         return None
     return (
         f"({card.name}) has compute capability {card.major}.{card.minor}, but torch "
         f"{torch.__version__} has code only for {' '.join(built_for)}"
     )
+
+
+@cache
+def _failure_of(card: str) -> str | None:
+    """Has a child compute on the card, which generic kernels may cover."""
+    try:
+        asyncio.run(free_gpu_bytes(card))
+    except UserError as error:
+        return str(error.__cause__ or error)
+    return None
 
 
 def _has_code(built_for: Sequence[str], capability: int) -> bool:

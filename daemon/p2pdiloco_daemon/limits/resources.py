@@ -45,7 +45,7 @@ from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes
+from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, system_makes_room
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -146,6 +146,9 @@ def _require(what: str, needed: int, free: int, advice: str = "") -> str:
 
 
 def _require_host_memory(needed: int, free: int, advice: str = "", how: str = "") -> str:
+    if free < needed and system_makes_room(needed):
+        logger.warning("only %s of memory are free, so other programs may slow down", decimal(free))
+        return f"this run needs about {decimal(needed)} of memory{how}"
     ways = (wsl.MORE_MEMORY if wsl.is_wsl() else "", advice)
     return _require(f"memory{how}", needed, free, "; or ".join(filter(None, ways)))
 
@@ -192,10 +195,20 @@ async def free_gpu_bytes(device: str) -> int:
         return await call_in_child(FREE_GPU_BYTES, device, GPU_TIMEOUTS)
     except ChildFailed as error:
         raise UserError(
-            f"the free memory of {device} cannot be read ({error}); check its driver, "
-            "or choose another --device"
+            f"{device} does not work ({error}); check its driver, or choose another --device"
         ) from error
 
 
+def _ask_gpu(device: str) -> int:
+    """ROCm also lists cards for which it has no kernels. On those, a product fails or crashes."""
+    import torch
+
+    free = free_memory_bytes(device)
+    if torch.version.hip:
+        ones = torch.ones(8, 8, device=device)
+        (ones @ ones).sum().item()
+    return free
+
+
 if __name__ == "__main__":
-    serve(FREE_GPU_BYTES, lambda device, _: free_memory_bytes(device))
+    serve(FREE_GPU_BYTES, lambda device, _: _ask_gpu(device))

@@ -10,12 +10,11 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.estimates import estimate_memory
 from p2pdiloco_daemon.limits.worker_needs import plan_learner
+from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
 CARD_TAKEN_BYTES = 1_000_000_000
 """What the desktop and a learner's CUDA context are assumed to take of a card."""
-MAC_FREE_SHARE = 2 / 3
-"""Metal recommends this share of the memory, and macOS and a browser take about the rest."""
 
 
 class Admission(BaseModel):

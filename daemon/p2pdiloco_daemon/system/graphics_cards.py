@@ -1,8 +1,11 @@
 """Finds a Linux machine's graphics cards, whether or not torch can use them. All calls block."""
 
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
+
+from p2pdiloco_daemon.system import wsl
 
 Maker = Literal["NVIDIA", "AMD", "Intel"]
 
@@ -14,6 +17,11 @@ _DISPLAY_CLASS = "0x03"
 _INTEL_BUILT_IN = "0000:00:02."
 """The PCI address of the graphics in Intel's processors."""
 _NVIDIA_DRIVER_FILES = ("dev/nvidia0", "usr/lib/wsl/lib/nvidia-smi")
+_CARD_NAMES: dict[Maker, str] = {
+    "AMD": r"Radeon\S* (RX \d{3}|(AI )?PRO )",
+    "Intel": r"Arc\S* (Pro )?[AB]\d",
+}
+"""As Windows names them. A processor has a "Radeon 780M" or an "Arc 140V" instead."""
 
 
 def card_makers(root: Path = Path("/")) -> list[Maker]:
@@ -21,6 +29,10 @@ def card_makers(root: Path = Path("/")) -> list[Maker]:
     makers = {_maker(each) for each in root.glob("sys/bus/pci/devices/*")}
     if any((root / name).exists() for name in _NVIDIA_DRIVER_FILES):  # WSL shows no such bus
         makers.add("NVIDIA")
+    elif wsl.is_wsl():
+        query = "(Get-CimInstance Win32_VideoController).Name"
+        names = wsl.ask("powershell.exe", "-NoProfile", "-Command", query)
+        makers |= {maker for maker, name in _CARD_NAMES.items() if re.search(name, names, re.I)}
     return [each for each in _MAKERS.values() if each in makers]
 
 

@@ -1,5 +1,7 @@
 """Reads the free memory of the host, a container or a GPU. All calls block."""
 
+import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -8,6 +10,10 @@ import psutil
 from p2pdiloco.models.devices import best_traits
 from p2pdiloco_daemon.system.cgroups import cgroups, text_of
 
+MAC_FREE_SHARE = 2 / 3
+"""Metal recommends this share of the memory, and macOS and a browser take about the rest."""
+
+_SYSCTL_S = 3.0
 _ROOT = Path("/")
 _CGROUP_FILES = (
     ("memory.max", "memory.current", ""),
@@ -18,7 +24,7 @@ _CGROUP_FILES = (
 
 def free_host_bytes(root: Path = _ROOT) -> int:
     """The least that the machine and our cgroups have left. Reclaimable cache counts as free."""
-    free = [psutil.virtual_memory().available]
+    free = [max(psutil.virtual_memory().available, _free_on_mac(root))]
     for group in cgroups("memory", root):
         stat = _counters(group / "memory.stat")
         for limit, usage, prefix in _CGROUP_FILES:
@@ -28,15 +34,34 @@ def free_host_bytes(root: Path = _ROOT) -> int:
     return max(0, min(free))
 
 
+def _free_on_mac(root: Path) -> int:
+    """What `memory_pressure` reports; 0 elsewhere. psutil counts only free and inactive pages,
+    which may be half of that."""
+    if sys.platform == "darwin":
+        with suppress(OSError, ValueError, subprocess.SubprocessError):
+            command = [str(root / "usr/sbin/sysctl"), "-n", "kern.memorystatus_level"]
+            percent = int(subprocess.check_output(command, timeout=_SYSCTL_S))
+            return int(psutil.virtual_memory().total * percent / 100)
+    return 0
+
+
+def system_makes_room(needed_bytes: int) -> bool:
+    """Whether a run gets this much although less is free. macOS compresses and swaps other
+    programs, where Linux would kill one."""
+    return sys.platform == "darwin" and needed_bytes <= MAC_FREE_SHARE * total_host_bytes()
+
+
 def free_memory_bytes(device: str) -> int:
     """The bytes that a device can still allocate. On a card it creates a context for this process.
     The host's figure stands in for that of a device that tells none."""
-    if best_traits(device).shares_host_memory:
+    if device == "cpu":
         return free_host_bytes()
     import torch
 
+    if device.startswith("mps") and torch.mps.is_available():
+        return min(free_host_bytes(), torch.mps.recommended_max_memory())
     module = torch.get_device_module(device)
-    if not hasattr(module, "mem_get_info"):
+    if best_traits(device).shares_host_memory or not hasattr(module, "mem_get_info"):
         return free_host_bytes()
     return int(module.mem_get_info(device)[0])
 

@@ -1,5 +1,6 @@
 """Which device is taken, and what is said about one that is not there."""
 
+import os
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from p2pdiloco_daemon.cli import node_process
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.learner import device
 from p2pdiloco_daemon.learner.device import available_devices, choose_device, choose_devices
+from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.graphics_cards import card_makers
 
 
@@ -195,3 +197,42 @@ def test_cards_are_found_but_not_the_graphics_in_a_processor(
         if value:
             (folder / name).write_text(f"{value}\n")
     assert card_makers(tmp_path) == makers
+
+
+@pytest.mark.parametrize(
+    ("names", "makers"),
+    [
+        ("AMD Radeon(TM) Graphics\r\nAMD Radeon RX 7800 XT", ["AMD"]),
+        ("Intel(R) Arc(TM) B580 Graphics", ["Intel"]),
+        ("AMD Radeon(TM) RX Vega 10 Graphics\r\nIntel(R) Arc(TM) 140V GPU", []),
+    ],
+)
+def test_under_wsl_windows_names_the_cards(
+    tmp_path: Path, names: str, makers: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wsl, "is_wsl", lambda: True)
+    monkeypatch.setattr(wsl, "ask", lambda *_: names)
+    assert card_makers(tmp_path) == makers
+
+
+ROCM_WITHOUT_KERNELS = """
+class version: hip = "7.2"
+class cuda: mem_get_info = lambda device: [10**10]
+get_device_module = lambda device: cuda
+def ones(*_, device): raise RuntimeError("HIP error: invalid device function")
+"""
+
+
+@pytest.mark.loopback
+def test_a_radeon_without_kernels_is_passed_over_with_the_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "torch.py").write_text(ROCM_WITHOUT_KERNELS)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
+    plug_in(monkeypatch, ["gfx1030", "gfx1100"], 103)
+    monkeypatch.setattr(torch.version, "cuda", None)
+    monkeypatch.setattr(torch.version, "hip", "7.2")
+    for kind, chosen in (("gfx1030:xnack-", "cuda"), ("gfx1031", "cpu")):
+        torch.cuda.get_device_properties(0).gcnArchName = kind
+        assert choose_device("auto") == chosen
+    assert "invalid device function); HSA_OVERRIDE_GFX_VERSION" in caplog.text

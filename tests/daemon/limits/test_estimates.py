@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 
 from p2pdiloco.display import duration
@@ -71,6 +72,26 @@ def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
         join(tmp_path, "cpu")
 
 
+def test_a_mac_goes_by_its_memory_pressure_and_warns_where_it_can_make_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (sysctl := tmp_path / "usr/sbin/sysctl").parent.mkdir(parents=True)
+    sysctl.write_text('#!/bin/sh\n[ "$*" = "-n kern.memorystatus_level" ] && echo 75')
+    sysctl.chmod(0o755)
+    memory = SimpleNamespace(total=32 * 10**9, available=10**9)
+    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+    monkeypatch.setattr("p2pdiloco_daemon.system.memory.container_limit_bytes", lambda: None)
+    assert free_host_bytes(tmp_path) == 24 * 10**9
+    monkeypatch.setattr(resources, "_require_disk", lambda spec, directory: None)
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: memory.available)
+    join(tmp_path, "mps")
+    assert "other programs may slow down" in caplog.text
+    memory.total //= 4
+    with pytest.raises(UserError, match="larger machine"):
+        join(tmp_path, "mps")
+
+
 @pytest.mark.loopback
 @pytest.mark.parametrize(
     ("answer", "words"),
@@ -79,7 +100,7 @@ def test_too_little_memory_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_a_gpu_is_asked_by_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, words: str
 ) -> None:
-    card = f"class cuda: mem_get_info = lambda device: {answer}"
+    card = f"class cuda: mem_get_info = lambda device: {answer}\nclass version: hip = None"
     (tmp_path / "torch.py").write_text(f"{card}\nget_device_module = lambda device: cuda")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
     with pytest.raises(UserError, match=words):
