@@ -28,7 +28,7 @@ from benchmarks.harness.model_servers import (
     llama_cpp_version,
     ollama,
 )
-from benchmarks.harness.reporting import RESULTS, machine, table, write
+from benchmarks.harness.reporting import RESULTS, WHOLE, machine, table, write
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.export.architectures import ARCHITECTURES
 from p2pdiloco.export.settings import editing
@@ -169,10 +169,12 @@ def main() -> int:
         f"steps of LoRA, in f16. Of {len(CHATS)} greedy answers, those that equal transformers' "
         f"own. llama.cpp is at {llama_cpp_version()}."
     )
-    if not sys.argv[1:]:
-        result = {"machine": machine(), "columns": columns, "rows": rows}
-        settings = {"steps": STEPS, "batch_size": BATCH_SIZE, "lr": RATE, "changes": CHANGES}
-        write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", settings)
+    if part := " ".join(sys.argv[1:]):  # the other families keep their rows
+        stored = json.loads(OUTPUT.with_suffix(".json").read_text())["rows"]
+        rows = list({row[0]: row for row in stored + rows}.values())
+    result = {"machine": machine(), "columns": columns, "rows": rows}
+    settings = {"steps": STEPS, "batch_size": BATCH_SIZE, "lr": RATE, "changes": CHANGES}
+    write(OUTPUT, result, f"{head}\n\n{table(columns, rows)}", settings, part or WHOLE)
     return any(each["same tokens in llama.cpp"] < len(CHATS) for each in found)
 
 

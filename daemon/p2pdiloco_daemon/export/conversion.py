@@ -13,8 +13,9 @@ from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of
 from p2pdiloco.export.lessons import texts_of
-from p2pdiloco.export.modelfile import write_modelfile
+from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.export.settings import editing
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
@@ -94,6 +95,9 @@ def _convert(
         for path in (*source.glob("*.safetensors*"), source / ADAPTER_CONFIG):
             path.unlink(missing_ok=True)
         model.save_pretrained(source)
+    tokenizer = load_tokenizer(str(source))
+    with editing(source / "tokenizer_config.json") as table:  # or each program has its own default
+        table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
     use_older_names(origin, source)
     (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
     model = meta_model(config := AutoConfig.from_pretrained(source, trust_remote_code=False))
@@ -104,7 +108,7 @@ def _convert(
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
-    warnings += write_modelfile(file, load_tokenizer(str(source)), settings, system)
+    warnings += write_modelfile(file, tokenizer, settings, system)
     return warnings + [TEXT_ALONE] * (config.get_text_config() is not config)
 
 
