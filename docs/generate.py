@@ -1,4 +1,4 @@
-"""Generates the references of commands, spec keys, status and metrics.
+"""Generates the references of commands, models, spec keys, status and metrics.
 
 `make docs` runs it. A page's text above `MARKER` is written by hand, and is kept.
 """
@@ -23,6 +23,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import tomlkit
 from prometheus_client.parser import text_string_to_metric_families
 
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco import RunSpec, parse_spec
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco_daemon.cli.main import COMMANDS, build_parser
@@ -52,6 +53,15 @@ def page_text(name: str) -> str:
     """Returns the page of that name as it should be."""
     head, _ = (REFERENCE / name).read_text("utf-8").split(MARKER)
     return head + MARKER + "\n" + "\n\n".join(filter(None, PAGES[name]())) + "\n"
+
+
+def families() -> Iterator[str]:
+    answers = {True: "yes", False: "no"}
+    rows = [
+        [each.name, f"`{each.model_type}`", answers[each.packs], answers[each.fuses_attention]]
+        for each in FAMILIES.values()
+    ]
+    yield _table(["Family", "`model_type`", "Packs short chats", "Fused attention"], rows)
 
 
 def commands() -> Iterator[str]:
@@ -265,6 +275,7 @@ def _line(text: str) -> str:
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "cli.md": commands,
+    "models.md": families,
     "spec.md": spec_keys,
     "status.md": status_fields,
 }

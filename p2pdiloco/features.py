@@ -51,6 +51,10 @@ class Features:
     """A lone merge may show the witnesses of another merge of the same parent."""
     speeds_may_rise: bool
     """The bound on lone work rises after ten minutes, and the owner's node has none."""
+    measures_passes: bool
+    """The footprint has the costs of passes, and counts experts that go into 4 bits."""
+    balances_on_request: bool
+    """A pretrained mixture has a balancing loss only if its config asks for the routers' logits."""
     always_fills_links: bool
     """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
     exports_best: bool
@@ -80,6 +84,8 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         ends_sparse=plans_rounds and since("0.4"),
         vouches_for_siblings=protocol >= 9,
         speeds_may_rise=protocol >= 9,
+        measures_passes=protocol >= 9,
+        balances_on_request=protocol >= 9,
         always_fills_links=plans_rounds and since("0.5"),
         exports_best=since("0.5") or protocol >= 9,
     )

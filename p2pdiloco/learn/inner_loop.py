@@ -3,9 +3,10 @@
 Shapes: B sequences, S tokens.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from importlib.util import find_spec
 from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -15,11 +16,11 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.errors import StoreError, UserError, install_command
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
-from p2pdiloco.learn.packing import Batch, Row, objection_to_packing, pack
+from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.fit import Fit, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
@@ -41,6 +42,9 @@ OVERHEAD_TOKENS, OVERHEAD_PASSES = 4, 3
 
 FORGET_SHAPES_STEPS = 32
 """A device that keeps a graph for each shape frees them so often. Compiling takes a few steps."""
+
+PADDING_TOKENS_MAX = 512
+"""A row that would need more padding begins a new pass, which costs less."""
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -99,8 +103,7 @@ class FittedLoop(LocalModel):
         before = self.fit
         if not self.parallelism.can_repeat and before.smaller():
             raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
-        used = replace(before, micro_batch_size=min(before.micro_batch_size, num_examples))
-        self._adopt(used.smaller() or before)
+        self._adopt(before.at_most(num_examples).smaller() or before)
         if self.fit == before:
             raise UserError(
                 f"out of memory on {self._device} with one sequence at a time; close other "
@@ -194,11 +197,15 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
             self.cursor = start
         raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
 
+    def _passes(self, examples: Sequence[E]) -> Iterator[tuple[Sequence[E], float]]:
+        """This rank's micro-batches, each with a factor for its loss."""
+        return self.parallelism.micro_batches(examples, self.fit.micro_batch_size)
+
     def _accumulate(self, examples: Sequence[E]) -> float:
         """The batch's loss and its gradient. Each micro-batch counts by its weight, so
         the gradient does not depend on how the batch is split."""
-        size, weight, losses = self.fit.micro_batch_size, self._weight(examples), []
-        for part, factor in self.parallelism.micro_batches(examples, size):
+        weight, losses = self._weight(examples), []
+        for part, factor in self._passes(examples):
             with self._precision.autocast():
                 loss = self._loss(part) * (factor * self._weight(part) / weight)
             self._precision.backward(loss)
@@ -227,6 +234,15 @@ class InnerLoop(MicroBatchLoop[Row]):
         if fit.precision == "4bit" and not self._traits.shares_host_memory:
             keep_embedding_on_host(self.model)
         self._objective = objective or Objective(self.model)
+        self._planned = fit
+        """All ranks have it, and so pack alike, whichever has run out of memory since."""
+        self._layers = [m for m in model.modules() if hasattr(m, "gradient_checkpointing")]
+        has_delta_rule = any(type(m).__name__.endswith("GatedDeltaNet") for m in model.modules())
+        if has_delta_rule and self._traits.kind == "cuda" and not find_spec("fla"):
+            self.remarks.add(
+                "this model's linear attention runs as a slow loop; for its kernels: "
+                + install_command("flash-linear-attention")
+            )
         self._stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None
 
@@ -242,7 +258,7 @@ class InnerLoop(MicroBatchLoop[Row]):
     def measure_overhead_s(self, clock: Callable[[], float]) -> float:
         """Returns the time that a larger batch would save for each pass: launching kernels, and
         reading or dequantizing the weights. Weights, moments and the stream stay as they are."""
-        if self.fit.micro_batch_size == 1:
+        if self.fit.micro_batch_size == 1 and (self._traits.kind == "cpu" or not self.fit.budget):
             return 0.0
         [example], times_s = _as_examples(np.ones((1, OVERHEAD_TOKENS + 1), np.int64)), []
         for _ in range(OVERHEAD_PASSES):
@@ -258,8 +274,32 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _draw(self) -> Sequence[Row]:
         rows = super()._draw()
-        packed = pack([example for (example,) in rows])
+        examples, budget = [example for (example,) in rows], self._planned.budget
+        # Short examples must not be packed into rows beyond the budget.
+        num_long = sum(not budget.num_rows(self._width(row)) for row in rows) if budget else 0
+        groups = filter(None, (examples[:num_long], examples[num_long:]))
+        packed = [row for group in groups for row in pack(group)]
         return packed if len(packed) < len(rows) and self._packs else rows
+
+    def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
+        """Cuts the rows, which come widest first, by the budget, and checkpoints one beyond it."""
+        if not (budget := self.fit.budget):
+            yield from super()._passes(examples)
+            return
+        for rows, factor in self.parallelism.micro_batches(examples, len(examples)):
+            while rows:
+                size = budget.num_rows(width := self._width(rows[0]))
+                if self.fit.gradient_checkpointing:
+                    for layer in self._layers:
+                        vars(layer)["gradient_checkpointing"] = not size
+                near = (width - self._width(row) <= PADDING_TOKENS_MAX for row in rows[:size])
+                count = max(1, sum(near))
+                yield rows[:count], factor
+                rows = rows[count:]
+
+    def _width(self, row: Row) -> int:
+        width = max(1, sum(len(example.tokens) - 1 for example in row))
+        return width + -width % WIDTH_MULTIPLE if self._traits.caches_shapes else width
 
     @cached_property
     def _packs(self) -> bool:

@@ -22,13 +22,15 @@ from p2pdiloco.errors import one_line
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import balancing_coefficient, expert_modules
-from p2pdiloco.models.probes import PROBE_TOKENS, num_embeddings
+from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent, num_embeddings
 
 Row = Sequence[Example]
 """Examples that share one sequence of a batch."""
 
 WIDTH_MULTIPLE = 64
 """Rows are padded to a multiple of this on a device that keeps a graph for each shape."""
+
+_SEES_OTHERS = "in this architecture an example would see the one before it"
 
 _ROUNDING_SHARE = 0.05
 """Logits that differ by more than this share of the largest one differ by more than bf16 rounds."""
@@ -126,6 +128,8 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     ignore the positions. The gradient shows that exactly, in any precision and however small the
     weights are. All ranks of a sharded model must call it together.
     """
+    if is_recurrent(model):  # its trial would take the memory of whole chunks
+        return _SEES_OTHERS
     half, size = PROBE_TOKENS // 2, num_embeddings(model)
     nudges: list[Tensor] = []
 
@@ -149,7 +153,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     if not influence_bsh.count_nonzero():
         return "a trial with packed rows showed nothing"
     if influence_bsh[:, :half].count_nonzero():
-        return "in this architecture an example would see the one before it"
+        return _SEES_OTHERS
     if (together.reshape_as(apart) - apart).abs().max() > _ROUNDING_SHARE * apart.abs().max():
         return "this architecture numbers the positions in its own way"
     return None

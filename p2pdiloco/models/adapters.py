@@ -17,6 +17,7 @@ from transformers.pytorch_utils import Conv1D
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.checkpoint import untie
 from p2pdiloco.models.experts import stack_names
+from p2pdiloco.models.frozen_experts import adapt_by_tokens
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.spec import AdapterSpec
 
@@ -86,6 +87,7 @@ def add_adapter(
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)
     _leave_casts_to_autocast(model)
+    adapt_by_tokens(model)
     return adapted
 
 

@@ -28,8 +28,14 @@ from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import four_bit, refusals
 from p2pdiloco.models.accelerators import float_type, has_native_bf16, traits_of
 from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.frozen_ends import compute_in_float32, widen_products
-from p2pdiloco.models.loader import load_model, unmapped_files
+from p2pdiloco.models.frozen_ends import (
+    LAYER_TABLE,
+    compute_in_float32,
+    look_up_tables_on_host,
+    widen_products,
+)
+from p2pdiloco.models.frozen_experts import packing_experts
+from p2pdiloco.models.loader import load_model, sparing_device, unmapped_files
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
 
@@ -129,11 +135,13 @@ def load_weights(
     shape there."""
     is_packed, packs, traits = four_bit.is_4bit(config), precision == "4bit", traits_of(device)
     dtype = float_type(traits.half if packs else precision)
-    quantizes = packs and not is_packed
+    quantizes, has_host_tables = packs and not is_packed, packs and not traits.shares_host_memory
     with (
         loading(source),
         unmapped_files() if packs or device != "cpu" else nullcontext(),
         four_bit.equalized_columns() if quantizes else nullcontext(),
+        packing_experts() if quantizes else nullcontext(),
+        sparing_device(LAYER_TABLE if has_host_tables else None) if packs else nullcontext(),
     ):
         model, found = load_model(
             kind,
@@ -155,6 +163,8 @@ def load_weights(
         four_bit.cast_others(model, dtype)
     if precision == "bf16" and device == "cpu" and not has_native_bf16(torch.device(device)):
         widen_products(model)
+    if has_host_tables:
+        look_up_tables_on_host(model)
     trim(model)
     require_whole(model, source, found, warn, new_modules)
     return model.train()

@@ -21,11 +21,17 @@ class ConfigSizes:
     """Whether the head is not tied to the embedding."""
     reads_weights: bool = False
     """Whether the model's code multiplies by a linear layer's weight itself, as Mamba's does."""
+    num_table_values: int = 0
+    """The size of an embedding with a vector for each token and layer."""
+    is_never_fused: bool = False
+    """Whether attention keeps its weights on any device; for runs whose passes are not measured."""
 
     @property
     def num_end_values(self) -> int:
-        """The size of embedding and head together."""
-        return (2 if self.has_own_head else 1) * self.vocabulary_size * self.width
+        """The size of the embeddings and the head together."""
+        return (
+            2 if self.has_own_head else 1
+        ) * self.vocabulary_size * self.width + self.num_table_values
 
 
 def config_sizes(spec: RunSpec) -> ConfigSizes:
@@ -38,6 +44,7 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
 
     num_heads = size("num_attention_heads", "n_head", "attention_heads")
     width = size("hidden_size", "n_embd", "d_model")
+    table_values = size("vocab_size_per_layer_input") * size("hidden_size_per_layer_input")
     return ConfigSizes(
         vocabulary_size=size("vocab_size"),
         width=width,
@@ -48,4 +55,6 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
         has_own_head=(table | sizes).get("tie_word_embeddings") is False,
         reads_weights=sizes.get("model_type") in ("mamba", "falcon_mamba", "jamba", "zamba"),
+        num_table_values=size("num_hidden_layers") * table_values,
+        is_never_fused=sizes.get("model_type") in ("gemma2", "gpt_oss"),
     )

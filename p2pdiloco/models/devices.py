@@ -5,6 +5,7 @@ a device. The rows follow from torch's source and the makers' documentation, not
 """
 
 from dataclasses import dataclass, replace
+from importlib.metadata import version
 from typing import Literal
 
 FloatType = Literal["float32", "bf16", "fp16"]
@@ -94,3 +95,11 @@ def best_traits(device: str) -> DeviceTraits:
     """Returns the first row for a name such as `cuda:1`, or the defaults for an unknown kind."""
     kind = device.partition(":")[0]
     return next((row for row in TABLE if row.kind == kind), DeviceTraits(kind))
+
+
+def hopeful_traits(device: str) -> DeviceTraits:
+    """Returns `best_traits`, with the fused attention that a learner's trial may find on a Mac."""
+    row = best_traits(device)
+    if row is MPS and tuple(map(int, version("torch").split(".")[:2])) >= (2, 16):
+        return replace(row, fuses_attention=_ALL)
+    return row

@@ -41,3 +41,11 @@ def balancing_coefficient(model: torch.nn.Module) -> float:
     # Some architectures with a coefficient can also be configured without experts.
     is_mixture = coefficient and (getattr(config, "is_moe", False) or expert_modules(model))
     return coefficient if is_mixture else 0.0
+
+
+def balance_on_request(model: torch.nn.Module) -> None:
+    """Leaves out the balancing loss where transformers would. The config keeps its coefficient."""
+    config = getattr(model, "config", None)
+    holders = (config, getattr(config, "text_config", None))
+    if not any(getattr(holder, "output_router_logits", False) for holder in holders):
+        vars(model)[_COEFFICIENT_KEYS[0]] = 0.0

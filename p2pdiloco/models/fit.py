@@ -5,6 +5,7 @@ under batch normalization; a lower precision rounds it. This is arithmetic on th
 node knows before it downloads.
 """
 
+from bisect import bisect_right
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -16,13 +17,18 @@ from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed
+from p2pdiloco.spec.genesis import PassMemory
 
 Precision = Literal["float32", "bf16", "fp16", "4bit"]
-"""`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers in
-NF4, and its embedding and head in 16 bits. What is trained is always held in float32."""
+"""`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers and
+experts in NF4, and its embedding and head in 16 bits. What is trained is always in float32."""
 
 NF4_BYTES_PER_PARAMETER = 0.57
 """Four bits, and a float32 scale for every 64."""
+EXPERT_BYTES_PER_PARAMETER = 0.516
+"""Their scales have 8 bits."""
+UNPACKED_VALUES = 1 << 26
+"""The most values of experts that are unpacked at once, unless a single one has more."""
 
 HALF_BASE_SHARE = 0.6
 """The activations of a base in 16 bits, as a share of those in float32. Norms keep float32."""
@@ -34,6 +40,10 @@ LOGIT_COPIES = 3
 
 ATTENTION_GRADIENTS = 2
 """The backward pass of unfused attention adds so many matrices of the size of a layer's weights."""
+
+RECOMPUTED_MARGIN = 1.1
+"""A device's kernels make temporary tensors that the CPU's do not. They count where one layer is
+most of a pass."""
 
 USABLE_SHARE = 0.85
 """The share of free memory that a plan takes where it has a choice: allocators waste the rest."""
@@ -76,19 +86,45 @@ class Preferences(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
+class TokenBudget:
+    """The tokens of a pass without checkpointing, padding included."""
+
+    num_tokens: int
+    row_tokens_max: int
+    padding_tokens: int = 0
+    """As in `PassMemory`."""
+
+    def num_rows(self, width: int) -> int:
+        """How many rows of this width it holds; 0 if one is beyond it."""
+        return self.num_tokens // min(width + self.padding_tokens, self.row_tokens_max)
+
+
+@dataclass(frozen=True, slots=True)
 class Fit:
-    """A learner's precision, micro-batch size and gradient checkpointing."""
+    """A learner's precision, and its micro-batch and checkpointing for the longest rows."""
 
     precision: Precision
     micro_batch_size: int
     gradient_checkpointing: bool = False
+    budget: TokenBudget | None = None
+    """With it, a pass takes more rows if they are shorter, and is checkpointed only beyond it."""
 
     def smaller(self) -> "Fit | None":
         """Returns the fit to try after running out of memory, or None if there is no smaller
         one."""
         if self.micro_batch_size > 1:
-            return replace(self, micro_batch_size=self.micro_batch_size // 2)
-        return None if self.gradient_checkpointing else replace(self, gradient_checkpointing=True)
+            return self.at_most(self.micro_batch_size // 2)
+        if self.gradient_checkpointing:
+            return replace(self, budget=None) if self.budget else None
+        half = self.budget and replace(self.budget, num_tokens=self.budget.num_tokens // 2)
+        return replace(self, gradient_checkpointing=True, budget=half)
+
+    def at_most(self, size: int) -> "Fit":
+        """Returns it with room for no more than `size` of the longest rows."""
+        if size >= self.micro_batch_size:
+            return self
+        budget = self.budget and replace(self.budget, num_tokens=size * self.budget.row_tokens_max)
+        return replace(self, micro_batch_size=size, budget=budget)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +144,7 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
     fit = _fastest_fit(spec, device, wanted)
     lower = _fallbacks(spec, wanted, device.traits)
     for _ in range(num_failures):
-        fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, spec.inner.batch_size))
+        fit = fit.at_most(spec.inner.batch_size)
         fit = fit.smaller() or replace(fit, precision=lower[-1 if fit.precision in lower else 0])
     return fit
 
@@ -120,9 +156,32 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
             if learner_bytes(spec, allowed, device.traits) <= USABLE_SHARE * device.free_bytes:
-                return allowed
+                is_fixed = wanted.micro_batch_size or wanted.gradient_checkpointing
+                return allowed if is_fixed else _with_budget(allowed, spec, device)
             fit = fit.smaller()
     return smallest_fit(spec, wanted, device.traits)
+
+
+def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
+    """Adds the largest budget that has room, if examples differ in length."""
+    memory = _pass_memory(spec, fit.precision, device.traits)
+    if not (memory and spec.footprint and spec.traits.marks_answers):
+        return fit
+    longest = spec.footprint.example_tokens_max
+    padding = memory.padding_tokens * spec.traits.num_sequences
+    most = _size_max(spec, device) * longest
+    if device.cpu_threads:
+        most = min(most, device.cpu_threads * CPU_MICRO_BATCH_TOKENS)
+
+    def having(num_tokens: int) -> Fit:
+        budget = TokenBudget(num_tokens, longest, padding)
+        return replace(fit, micro_batch_size=max(1, num_tokens // longest), budget=budget)
+
+    def needed_bytes(num_tokens: int) -> int:
+        return learner_bytes(spec, having(num_tokens), device.traits)
+
+    found = bisect_right(range(1, most + 1), USABLE_SHARE * device.free_bytes, key=needed_bytes)
+    return having(found) if found > padding else fit
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
@@ -156,17 +215,20 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     state = state_bytes(spec, fit.precision, traits)
     if spec.genesis is None or spec.footprint is None:
         return state
-    if is_half := product_type(fit.precision, traits) in HALVES:
-        state += 2 * spec.genesis.num_parameters  # autocast's copies
-    sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
-    layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
-    head = _head_bytes(spec, num_tokens)
-    passes = layers + int(traits.heap_waste * layers) + head
-    if fit.gradient_checkpointing:
-        inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
-        passes = max(layers, inputs + head)  # the logits are gone when a layer is repeated
-    # An embedding leaves the device only after the base is loaded, and the passes take its place.
-    return state + max(0, passes - host_embedding_bytes(spec, fit.precision, traits))
+    if measured := _pass_memory(spec, fit.precision, traits):
+        num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
+        passes = _measured_bytes(spec, measured, num_tokens, fit.gradient_checkpointing, traits)
+        if budget := fit.budget:
+            passes = max(passes, _measured_bytes(spec, measured, budget.num_tokens, False, traits))
+        passes += _unpacked_bytes(spec, fit.precision, traits)
+    else:
+        if is_half := product_type(fit.precision, traits) in HALVES:
+            state += 2 * spec.genesis.num_parameters  # autocast's copies
+        passes = _estimated_bytes(spec, fit, is_half, traits)
+    # Tables per layer never reach the device; the embedding leaves it once the base is loaded.
+    on_host = host_embedding_bytes(spec, fit.precision, traits)
+    tables = min(on_host, 2 * config_sizes(spec).num_table_values)
+    return state + max(-tables, passes - on_host)
 
 
 def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
@@ -186,20 +248,23 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
     if (footprint := spec.footprint) is None:
         return 0
     quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    others = footprint.num_frozen_parameters - quantized
+    experts = footprint.num_expert_parameters if precision == "4bit" else 0
+    others = footprint.num_frozen_parameters - quantized - experts
     halves = min(others, config_sizes(spec).num_end_values) if precision == "4bit" else 0
     if product_type(precision, traits) in HALVES:
         halves = others
-    return 4 * others - 2 * halves + int(quantized * NF4_BYTES_PER_PARAMETER)
+    packed = quantized * NF4_BYTES_PER_PARAMETER + experts * EXPERT_BYTES_PER_PARAMETER
+    return 4 * others - 2 * halves + int(packed)
 
 
 def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
     """The part of `frozen_bytes` that a learner keeps on the host instead of on its card."""
     sizes = config_sizes(spec)
-    if precision != "4bit" or traits.shares_host_memory or spec.rl or not sizes.has_own_head:
+    if precision != "4bit" or traits.shares_host_memory:
         return 0
     is_adapted = spec.genesis and any("lora_embedding" in n for n in spec.genesis.tensor_names)
-    return 0 if is_adapted else 2 * sizes.vocabulary_size * sizes.width
+    stays = is_adapted or spec.rl or not sizes.has_own_head
+    return 2 * (sizes.num_table_values + (0 if stays else sizes.vocabulary_size * sizes.width))
 
 
 def stored_precision(spec: RunSpec) -> Precision:
@@ -270,6 +335,51 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
     return max(1, num_tokens // spec.footprint.example_tokens_max)
 
 
+def _pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> PassMemory | None:
+    product = product_type(precision, traits)
+    wanted = product in HALVES, product in traits.fuses_attention
+    passes = spec.footprint.passes if spec.footprint else ()
+    return next((each for each in passes if (each.is_half, each.is_fused) == wanted), None)
+
+
+def _measured_bytes(
+    spec: RunSpec, memory: PassMemory, num_tokens: int, checkpoints: bool, traits: DeviceTraits
+) -> int:
+    """The peak of a pass whose rows are as long as they can be: in the loss, or in a layer."""
+    assert spec.footprint
+    longest = min(num_tokens, spec.footprint.example_tokens_max)
+    shape = num_tokens, longest // spec.traits.num_sequences
+    if checkpoints:
+        kept = memory.checkpointed_kept.of(*shape)
+        peak = int(RECOMPUTED_MARGIN * memory.checkpointed_peak.of(*shape))
+    else:
+        kept, peak = memory.kept.of(*shape), memory.peak.of(*shape)
+    waste = traits.heap_waste * (max(0, peak - kept) if checkpoints else kept)
+    return max(peak, kept + _head_bytes(spec, num_tokens)) + int(waste)
+
+
+def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+    """A matrix or a block of experts in 16 bits, and its copy where products are in float32."""
+    if precision != "4bit" or not spec.footprint:
+        return 0
+    depth = max(1, config_sizes(spec).num_layers)
+    matrix = spec.footprint.num_quantizable_parameters // depth // 3  # one of an MLP
+    block = min(UNPACKED_VALUES, spec.footprint.num_expert_parameters // depth)
+    return (2 if traits.precision in HALVES else 6) * max(matrix, block)
+
+
+def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
+    """The peak of a pass by the bytes per token, for a run whose passes are not measured."""
+    assert spec.footprint
+    sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
+    layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
+    head = _head_bytes(spec, num_tokens)
+    if not fit.gradient_checkpointing:
+        return layers + int(traits.heap_waste * layers) + head
+    inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
+    return max(layers, inputs + head)  # the logits are gone when a layer is repeated
+
+
 def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
     """The layers' part of the footprint. That is in float32 and has all logits, as older nodes need
     it."""
@@ -306,7 +416,7 @@ def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches
     num_pairs = fit.micro_batch_size * length**2
     num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
-    if product not in traits.fuses_attention:
+    if sizes.is_never_fused or product not in traits.fuses_attention:
         return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
     packs = spec.traits.marks_answers
     return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0

@@ -13,6 +13,9 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+LAYER_TABLE = "embed_tokens_per_layer"
+"""The name of an embedding with a vector for each token and layer: 5.6 GB in Gemma 4 E4B."""
+
 BLOCK_VALUES = 1 << 24
 """The values of a matrix that exist in float32 at once."""
 
@@ -29,6 +32,9 @@ def compute_in_float32(model: PreTrainedModel) -> None:
         embedding.register_forward_hook(_widen_output)
         head.forward = partial(_apply_widened, head)  # type: ignore[method-assign]
         narrow = {embedding.weight, head.weight}
+    for table in _layer_tables(model).values():
+        table.register_forward_hook(_widen_output)
+        narrow.add(table.weight)
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.is_floating_point() and not (tensor in narrow or hasattr(tensor, "quant_state")):
             tensor.data = tensor.data.float()
@@ -49,12 +55,17 @@ def keep_embedding_on_host(model: PreTrainedModel) -> None:
         model.set_input_embeddings(HostEmbedding(embedding))
 
 
+def look_up_tables_on_host(model: PreTrainedModel) -> None:
+    """Makes a model on a device use the tables per layer that were loaded on the host."""
+    for name, table in _layer_tables(model).items():
+        model.set_submodule(name, HostEmbedding(table.requires_grad_(False)))
+
+
 class HostEmbedding(torch.nn.Module):
     """Looks tokens up on the host, which makes each pass wait once for the device."""
 
     def __init__(self, embedding: torch.nn.Embedding) -> None:
         super().__init__()
-        self._device = embedding.weight.device
         self._unregistered = (embedding.cpu(),)  # so `model.to` and `model.device` pass it by
 
     @property
@@ -63,7 +74,11 @@ class HostEmbedding(torch.nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         rows: Tensor = self._unregistered[0](tokens.cpu())
-        return rows.to(self._device)
+        return rows.to(tokens.device)
+
+
+def _layer_tables(model: PreTrainedModel) -> dict[str, torch.nn.Embedding]:
+    return {name: each for name, each in model.named_modules() if name.endswith(LAYER_TABLE)}
 
 
 def _widen_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:

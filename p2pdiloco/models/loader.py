@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from transformers import PretrainedConfig, modeling_utils
+from transformers import PretrainedConfig, core_model_loading, modeling_utils
 from transformers.integrations import sdpa_attention
 
 BUILT_IN_CODE = {
@@ -38,6 +38,23 @@ def unmapped_files() -> Iterator[None]:
         yield
     finally:
         modeling_utils.safe_open = usual
+
+
+@contextmanager
+def sparing_device(on_host: str | None) -> Iterator[None]:
+    """Makes transformers load modules of the name `on_host` there; by a device map it would move
+    them to the device in each pass. Nor does it reserve room for them or for 16-bit experts."""
+    place, reserve = core_model_loading.get_device, modeling_utils.caching_allocator_warmup
+
+    def get_device(device_map: object, name: str, **how: object) -> object:
+        return "cpu" if on_host in name.split(".") else place(device_map, name, **how)
+
+    core_model_loading.get_device = get_device
+    modeling_utils.caching_allocator_warmup = lambda *_: None
+    try:
+        yield
+    finally:
+        core_model_loading.get_device, modeling_utils.caching_allocator_warmup = place, reserve
 
 
 def repeat_grouped_heads() -> None:

@@ -89,6 +89,11 @@ def num_embeddings(model: PreTrainedModel) -> int:
     return len(model.get_input_embeddings().weight)
 
 
+def is_recurrent(model: torch.nn.Module) -> bool:
+    """Whether it has a convolution over its tokens, as state-space and linear attention have."""
+    return any(isinstance(each, torch.nn.Conv1d) for each in model.modules())
+
+
 def measure_footprint(
     model: PreTrainedModel, example_tokens_max: int, *, keeps_logits: bool = True
 ) -> Footprint:
@@ -101,7 +106,7 @@ def measure_footprint(
         return sum(kept.values()), logits.shape[-1]
 
     num_values, vocabulary_size = count(1)
-    # Adapted experts keep a copy of their weights, once for all tokens of a pass.
+    # Adapted experts keep a copy of their adapters or weights, once for all tokens of a pass.
     copies = max(0, 2 * num_values - count(2)[0]) if stack_names(model) else 0
     layers = (num_values - copies) // PROBE_TOKENS + copies // example_tokens_max
     head = LOGIT_COPIES * vocabulary_size if keeps_logits else 0

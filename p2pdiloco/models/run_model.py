@@ -18,6 +18,7 @@ from transformers import GenerationConfig, PreTrainedModel
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import a_matrices, add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.experts import balance_on_request
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
 from p2pdiloco.models.reference import save_reference
@@ -106,6 +107,8 @@ def rebuild_model(
         model = build_as_checkpoint(genesis.config, spec.seed, genesis.tensor_names).to(device)
     else:
         model = build_model(spec.model, spec.seed, spec.data.sequence_length).to(device)
+    if spec.features.balances_on_request and (spec.adapter or genesis.config):
+        balance_on_request(model)
     require_layout(parameter_shapes(model), spec)
     if listed(spec, f"model/{_GENERATION}"):
         model.generation_config = load_generation_config(files)

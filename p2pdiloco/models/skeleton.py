@@ -6,6 +6,7 @@ it runs, with the real kernels. So it shows which parts text uses, where an adap
 backward pass keeps, on a machine that could not hold the model.
 """
 
+import re
 from collections.abc import Callable
 from itertools import combinations
 from pathlib import Path
@@ -17,10 +18,13 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.models import checkpoint
+from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec.genesis import GenesisSpec
+
+_PACKED_EXPERT = re.compile(r"\.experts\..*\.quant_state\.")
 
 
 def meta_model(config: PretrainedConfig, genesis: GenesisSpec | None = None) -> PreTrainedModel:
@@ -41,6 +45,11 @@ def load_skeleton(
             vars(table).pop("quantization_config", None)
     with checkpoint.loading(source):
         stored, template = _Stored(folder), meta_model(config, genesis)
+        if is_packed and stack_names(template) and any(map(_PACKED_EXPERT.search, stored.shapes)):
+            raise ValueError(
+                "its experts are in the 4 bits of bitsandbytes, one by one; name the checkpoint "
+                "in 16 bits, which a node quantizes itself"
+            )
         model, found = load_model(
             type(template),
             None,
@@ -110,10 +119,11 @@ def _generation_config(folder: Path) -> GenerationConfig:
 
 
 def _fill(model: PreTrainedModel) -> None:
-    """Gives the tensors values. Buffers get ones, since some are divisors."""
+    """Gives the tensors values. Buffers get ones, since some are divisors. By `.data`, autograd
+    does not take peft's handling of one weight for a change of all."""
     zeros = torch.from_numpy(np.zeros(max(map(Tensor.numel, model.parameters())), np.float32))
     weights = {
-        each: torch.nn.Parameter(zeros[: each.numel()].view(each.shape).to(each.dtype), False)
+        each: torch.nn.Parameter(zeros[: each.numel()].view(each.shape).to(each.dtype).data, False)
         for each in model.parameters()
     }
     for module in model.modules():

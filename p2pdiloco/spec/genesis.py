@@ -53,6 +53,31 @@ class HubWeights(Section):
     """Under the names that they would have in `base/`."""
 
 
+class Cost(Section):
+    """Bytes for a pass, for each of its tokens, and for each pair of tokens in a row."""
+
+    fixed: int = Field(ge=0)
+    per_token: int = Field(ge=0)
+    per_pair: int = Field(ge=0)
+
+    def of(self, num_tokens: int, row_tokens: int) -> int:
+        return self.fixed + num_tokens * (self.per_token + row_tokens * self.per_pair)
+
+
+class PassMemory(Section):
+    """What a model's layers take in 16 bits or in float32, with fused attention or without."""
+
+    is_half: bool
+    is_fused: bool
+    kept: Cost
+    """While the loss is computed."""
+    peak: Cost
+    checkpointed_kept: Cost
+    checkpointed_peak: Cost
+    padding_tokens: int = Field(ge=0)
+    """A row may cost as much as so many more tokens, where layers compute in whole chunks."""
+
+
 class Footprint(Section):
     """A learner's memory as the owner measured it, so that a node can plan without the model."""
 
@@ -66,6 +91,10 @@ class Footprint(Section):
     example_tokens_max: int = Field(ge=1)
     base_is_4bit: bool = added(False)
     """The frozen base comes in 4 bits, so a node loses nothing by holding it that way."""
+    num_expert_parameters: int = added(0, ge=0)
+    """The frozen parameters of experts that can be held in 4 bits."""
+    passes: tuple[PassMemory, ...] = added(())
+    """They replace the bytes per token. Runs of images, of rl or before protocol 9 have none."""
 
 
 class Manifest(Section):

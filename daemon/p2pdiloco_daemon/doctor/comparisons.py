@@ -119,7 +119,7 @@ def measure_speed(run: SampleRun, device: str) -> list[Speed]:
             num_tokens = trainer.step().tokens
             step_s, fit = time.perf_counter() - started, trainer.fit
             size = factor * run.spec.inner.batch_size
-            fit = replace(fit, micro_batch_size=min(fit.micro_batch_size, size))
+            fit = fit.at_most(size)
             planned = learner_bytes(run.spec, fit, traits_of(device))
             remarks = frozenset(trainer.remarks)
             found.append(Speed(size, fit, num_tokens / step_s, peak_bytes(), planned, remarks))

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco.models.accelerators import limit_memory, traits_of
+from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import TABLE
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
@@ -21,6 +22,7 @@ from p2pdiloco.models.fit import (
     smallest_fit,
     stored_precision,
 )
+from p2pdiloco.models.fused_attention import try_fused_attention
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
@@ -47,6 +49,9 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
         device = _weakest(device)
         fit, where = _plan_rank(spec, device, wanted, start), "each device"
     else:
+        if not device.traits.fuses_attention:
+            fused = try_fused_attention(start.device, config_sizes(spec).head_size or 64)
+            device = replace(device, traits=replace(device.traits, fuses_attention=fused))
         fit, where = _plan(spec, device, wanted, start), start.device
     planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
     limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
@@ -90,7 +95,8 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
-    return _plan(spec.model_copy(update={"inner": share}), device, wanted, start)
+    fit = _plan(spec.model_copy(update={"inner": share}), device, wanted, start)
+    return replace(fit, budget=None) if start.is_sharded else fit  # shards make equal passes
 
 
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:

@@ -383,6 +383,8 @@ class Fitted:
     reason: str
     compilation: str = ""
     """What became of `--compile`, in words."""
+    budget_tokens: int = 0
+    """The tokens by which micro-batches are cut; 0 if they are cut by rows."""
 
 
 @dataclass(frozen=True, slots=True)

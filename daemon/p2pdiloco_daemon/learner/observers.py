@@ -1,7 +1,7 @@
 """Reports the task's score, and changes during training, to the daemon."""
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -89,7 +89,14 @@ class ChangeReporter:
         compilation = self._describe_compilation()
         if fit and (fit, compilation) != (self._fit, self._compilation):
             self._control.post(
-                messages.Fitted(**asdict(fit), reason=self._why_fit, compilation=compilation)
+                messages.Fitted(
+                    fit.precision,
+                    fit.micro_batch_size,
+                    fit.gradient_checkpointing,
+                    self._why_fit,
+                    compilation,
+                    fit.budget.num_tokens if fit.budget else 0,
+                )
             )
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
@@ -107,6 +114,7 @@ class ChangeReporter:
         has_shrunk = (
             fit.micro_batch_size < last.micro_batch_size
             or fit.gradient_checkpointing > last.gradient_checkpointing
+            or (last.budget and not fit.budget)
         )
         return "a step ran out of memory" if has_shrunk else "there is memory for it again"
 

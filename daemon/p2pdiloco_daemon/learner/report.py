@@ -218,10 +218,13 @@ def _smoothed(before: float | None, sample: float) -> float:
 
 
 def _fit(event: learners.Fitted) -> view.Fit:
-    words = (
-        f"{event.precision}, micro-batches of {event.micro_batch_size}, "
-        f"gradient checkpointing {'on' if event.gradient_checkpointing else 'off'}"
-    )
     facts = asdict(event)
+    size, when = f"{event.micro_batch_size}", "on"
+    if num_tokens := facts.pop("budget_tokens"):
+        size, when = f"{num_tokens:,} tokens", "for longer examples"
+    words = (
+        f"{event.precision}, micro-batches of {size}, "
+        f"gradient checkpointing {when if event.gradient_checkpointing else 'off'}"
+    )
     compilation = facts.pop("compilation")
     return view.Fit(**facts, words=f"{words}, {compilation}" if compilation else words)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.compress.codec import expected_bytes
-from p2pdiloco.models.devices import CPU, best_traits
+from p2pdiloco.models.devices import CPU, hopeful_traits
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
     Fit,
@@ -168,7 +168,7 @@ def estimate_memory(
     it out."""
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
-    traits = best_traits(devices[0])  # so that no node is refused that could train
+    traits = hopeful_traits(devices[0])  # so that no node is refused that could train
     fit = smallest_fit(spec, preferences, traits)
     rank, beside = learner_bytes(spec, fit, traits), 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES

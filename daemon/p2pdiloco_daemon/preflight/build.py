@@ -18,20 +18,22 @@ from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_checkpoint, loading
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.frozen_experts import num_packable_values
+from p2pdiloco.models.pass_memory import measure_passes
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.registry import TaskName
 from p2pdiloco.rollout.prompting import end_tokens_of
-from p2pdiloco.spec import AdapterSpec
+from p2pdiloco.spec import AdapterSpec, Footprint
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -92,12 +94,36 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
+    if draft.with_genesis(genesis).features.measures_passes:
+        footprint = _with_passes(footprint, inputs, model, task)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     if draft.rl:
         end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
         manifest = manifest.model_copy(update={"end_tokens": end_tokens})
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, kind, model.config, original, data)
+
+
+def _with_passes(
+    footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName
+) -> Footprint:
+    """Adds what older nodes would refuse. The passes of rl are trees, and keep their estimate."""
+    experts = 0 if footprint.base_is_4bit else num_packable_values(model)
+    footprint = footprint.model_copy(update={"num_expert_parameters": experts})
+    if inputs.draft.rl:
+        return footprint
+    traits = task_traits(task)
+    length = min(
+        footprint.example_tokens_max // traits.num_sequences, inputs.draft.data.sequence_length
+    )
+    try:
+        passes = measure_passes(model, length, packs=traits.marks_answers)
+    except (AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError) as error:
+        inputs.warnings.append(
+            f"the memory of a step is a rough estimate; measuring it failed: {one_line(error)}"
+        )
+        return footprint
+    return footprint.model_copy(update={"passes": passes})
 
 
 def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:

@@ -4,7 +4,7 @@ from pydantic import BaseModel
 from rich.filesize import decimal
 
 from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS
-from p2pdiloco.models.devices import best_traits
+from p2pdiloco.models.devices import hopeful_traits
 from p2pdiloco.models.fit import Device, Precision, Preferences, plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH
@@ -47,7 +47,7 @@ def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
 
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
     assert spec.genesis
-    traits, wanted = best_traits(kind), Preferences()
+    traits, wanted = hopeful_traits(kind), Preferences()
     needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
     if (needs.gpu_bytes or needs.host_bytes) <= free:
         frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0

@@ -24,6 +24,7 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, is_out_of_memory, traits_of
 from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.devices import HALVES
+from p2pdiloco.models.experts import balancing_coefficient
 from p2pdiloco.models.fit import (
     Device,
     Fit,
@@ -66,6 +67,9 @@ from p2pdiloco_daemon.system.processes.call import serve
 
 TRIAL_IMAGES = 8
 """A step on one image says little about the time of a batch, and skips batch normalization."""
+
+BALANCING_WARNED = 0.1
+"""The usual weights of a balancing loss are 0.001 to 0.02."""
 
 _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
@@ -159,6 +163,11 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
         model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
+    if (weight := balancing_coefficient(model)) >= BALANCING_WARNED and not spec.traits.rolls_out:
+        inputs.warnings.append(
+            f"the loss includes {weight:g} times the routers' balancing loss, which competes with "
+            "the data; lower router_aux_loss_coef in the model's config"
+        )
     untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained

@@ -1,0 +1,215 @@
+"""QLoRA on models of this year's sizes: the card's memory, and the cost of one long example.
+
+    python -m benchmarks.devices.vram [MODEL ... | long]
+
+The text models have the sizes of their public configs, all their layers, and the default adapter.
+Their checkpoints are sparse files of zeros in bf16, without towers. A learner loads each on the
+stand-in, with the free memory that `check` assumes, and trains on rows of 1,024 tokens. Large
+operations allocate their results and compute nothing. The peak is that of the tensors, so it lacks
+what a real allocator wastes and what kernels take for themselves.
+
+`long` plans Llama 3.1 8B for 64 chats of 256 tokens, and again with one of them at 2,048. It counts
+the operations of an epoch with those plans on the tiny Llama, in bf16.
+"""
+
+import argparse
+import gc
+import json
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from transformers import AutoConfig
+
+from benchmarks.finetuning.eight_b import SHAPE
+from benchmarks.harness import stand_in_device
+from benchmarks.harness.families import FAMILIES
+from benchmarks.harness.planned_step import loop_of, peak_bytes, run_of
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from benchmarks.harness.stand_in_device import LEDGER, imitating
+from p2pdiloco.learn import cross_entropy
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.models import checkpoint, dry_run
+from p2pdiloco.models.devices import AMPERE
+from p2pdiloco.models.fit import (
+    Device,
+    Fit,
+    Preferences,
+    host_embedding_bytes,
+    learner_bytes,
+    plan_fit,
+)
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES, CARDS_GIB
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+OUTPUT = RESULTS / "vram"
+LENGTH, SHORT, LONG, NUM_CHATS = 1024, 256, 2048, 64
+MODELS: dict[str, tuple[int, dict[str, Any]]] = {
+    "Qwen3.5-4B": (
+        8,
+        {
+            "model_type": "qwen3_5_text",
+            "hidden_size": 2560,
+            "intermediate_size": 9216,
+            "tie_word_embeddings": True,
+        },
+    ),
+    "Gemma-4-E4B": (
+        8,
+        {
+            "model_type": "gemma4_text",
+            "hidden_size": 2560,
+            "intermediate_size": 10_240,
+            "num_hidden_layers": 42,
+            "num_key_value_heads": 2,
+            "num_kv_shared_layers": 18,
+            "final_logit_softcapping": 30.0,
+        },
+    ),
+    "Llama-3.1-8B": (8, {"model_type": "llama", **SHAPE}),
+    "gpt-oss-20b": (
+        16,
+        {"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32},
+    ),
+    "Qwen3-30B-A3B": (24, {"model_type": "qwen3_moe", "num_hidden_layers": 48, "head_dim": 128}),
+}
+"""The card in GiB, and where the config differs from transformers' defaults."""
+
+
+def write_zeros(folder: Path, name: str) -> Path:
+    """Writes a file for each tensor: the header of safetensors, and a hole."""
+    config, files = AutoConfig.for_model(**MODELS[name][1], dtype="bfloat16"), {}
+    config.save_pretrained(folder)
+    tensors = meta_model(config).state_dict()
+    if config.tie_word_embeddings:
+        del tensors["lm_head.weight"]
+    for index, (key, tensor) in enumerate(tensors.items()):
+        entry = {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [0, 2 * tensor.numel()]}
+        header = json.dumps({key: entry}).encode().ljust(504)
+        files[key] = f"model-{index}.safetensors"
+        with (folder / files[key]).open("wb") as file:
+            file.write(len(header).to_bytes(8, "little") + header)
+            file.truncate(file.tell() + 2 * tensor.numel())
+    listing = {"metadata": {}, "weight_map": files}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(listing))
+    return folder
+
+
+def card(gib: int) -> Device:
+    return Device((gib << 30) - CARD_TAKEN_BYTES, "bf16", traits=AMPERE)
+
+
+def measure_memory(name: str, work: Path) -> dict[str, Any]:
+    spec, gib = run_of(write_zeros(work, name), LENGTH), MODELS[name][0]
+    assert spec.footprint
+    fit = plan_fit(spec, card(gib), Preferences(gradient_checkpointing=True, micro_batch_size=1))
+    gc.collect()
+    # The trials of head and packing need values: the first gets its logits, and rows are packed.
+    probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
+    with (
+        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=dry_run.DryRun().execute),
+        patch.object(checkpoint, "unmapped_files", nullcontext),
+        patch.object(cross_entropy, "_probe", probe_head),
+        patch.object(InnerLoop, "_packs", FAMILIES[MODELS[name][1]["model_type"]].packs),
+    ):
+        peak = peak_bytes(spec, fit)
+    return {
+        "parameters": spec.footprint.num_frozen_parameters,
+        "precision": fit.precision,
+        "free_bytes": card(gib).free_bytes,
+        "plan_bytes": learner_bytes(spec, fit, AMPERE),
+        "peak_bytes": peak,
+        "host_bytes": host_embedding_bytes(spec, fit.precision, AMPERE),
+    }
+
+
+def operations_per_token(tiny: RunSpec, fit: Fit, longest: int) -> float:
+    """Counts the one step with the longest example, and one for all others."""
+    lengths, num_steps = [SHORT, 8, 8], NUM_CHATS // tiny.inner.batch_size
+    loop, num_operations, num_tokens = loop_of(tiny, replace(fit, precision="bf16"), lengths), 0, 0
+    loop.step()  # makes the moments, and probes the model
+    for first, times in ((longest, 1), (SHORT, num_steps - 1)):
+        lengths[:] = [first] + [SHORT] * (tiny.inner.batch_size - 1)
+        with LEDGER.recording() as events:
+            num_tokens += times * loop.step().tokens
+        num_operations += times * events.total("kernel")
+    return num_operations / num_tokens
+
+
+def measure_long(work: Path) -> dict[str, Any]:
+    FAMILIES["llama"].model(num_hidden_layers=2).save_pretrained(work / "tiny")
+    base, tiny = write_zeros(work / "base", "Llama-3.1-8B"), run_of(work / "tiny", LONG)
+    specs, found = [run_of(base, length) for length in (SHORT, LONG)], {}
+    for gib in CARDS_GIB:
+        short, long = (plan_fit(spec, card(gib), Preferences()) for spec in specs)
+        found[str(gib)] = {
+            "budget": long.budget.num_tokens if long.budget else 0,
+            "without": operations_per_token(tiny, short, SHORT),
+            "with": operations_per_token(tiny, long, LONG),
+            "by_rows": operations_per_token(tiny, replace(long, budget=None), LONG),
+        }
+    return found
+
+
+def report(found: dict[str, Any]) -> str:
+    sizes = ("parameters", "free_bytes", "plan_bytes", "peak_bytes", "host_bytes")
+    memory = [
+        [name, gib, found[name]["precision"], *(f"{found[name][s] / 1e9:.1f}" for s in sizes)]
+        for name, (gib, _) in MODELS.items()
+        if name in found
+    ]
+    long = [
+        [
+            gib,
+            each["budget"],
+            *(f"{each[k] / each['without'] - 1:+.0%}" for k in ("with", "by_rows")),
+        ]
+        for gib, each in found.get("long", {}).items()
+    ]
+    figures = ["parameters, B", "free, GB", "plan", "peak", "tables on the host"]
+    changes = ["operations per token with a long example", "the same without a budget"]
+    return "\n\n".join(
+        [
+            table(["model", "card", "precision", *figures], memory),
+            table(["card", "budget, tokens", *changes], long),
+        ]
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=[*MODELS, "long"])
+    parser.add_argument("--output", type=Path, default=OUTPUT)
+    arguments = parser.parse_args()
+    quiet_libraries()
+    stand_in_device.install()
+    _quantize_in_one_kernel()
+    for part in arguments.parts:
+        with (
+            TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work,
+            imitating(AMPERE),
+            patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
+        ):
+            measure = measure_long if part == "long" else partial(measure_memory, part)
+            found = read_json(arguments.output) | {part: measure(Path(work))}
+        write(arguments.output, found, report(found), {"models": MODELS}, part=part)
+
+
+def _quantize_in_one_kernel() -> None:
+    """As on a card. bitsandbytes' generic code has large temporaries."""
+    import bitsandbytes  # noqa: F401  # defines its operations
+
+    for name in ("quantize_4bit", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise"):
+        kernel = partial(stand_in_device._compute, getattr(torch.ops.bitsandbytes, name).default)
+        torch.library.impl(f"bitsandbytes::{name}", stand_in_device.DEVICE, kernel)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,81 @@
+"""A LoRA run on a checkpoint, and the memory that its steps take on the stand-in."""
+
+import gc
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.harness.stand_in_device import DEVICE, LEDGER
+from p2pdiloco.data.records import Example
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.experts import balance_on_request
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.frozen_experts import num_packable_values
+from p2pdiloco.models.pass_memory import measure_passes
+from p2pdiloco.models.presets import config_table, num_parameters, parameter_shapes
+from p2pdiloco.models.probes import _footprint
+from p2pdiloco.models.skeleton import load_skeleton
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.recipes import fine_tuning, with_defaults
+from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, Manifest, RunSpec, TensorLayout
+
+
+@dataclass
+class Chats:
+    """The same batch at every step. All tokens are targets, which takes the most memory."""
+
+    lengths: Sequence[int]
+    cursor: int = 0
+
+    def next_batch(self, batch_size: int) -> list[Example]:
+        return [Example(3 + np.arange(n + 1) % 251, np.ones(n + 1, np.bool_)) for n in self.lengths]
+
+
+def run_of(base: Path, length: int) -> RunSpec:
+    """Returns the spec that an owner would sign for chats of up to `length`, without its files
+    and the bytes per token, which the passes replace."""
+    data = DataSpec(source="files", paths=("chats.jsonl",))
+    draft = with_defaults(fine_tuning("run", str(base), data, AdapterSpec(), length))
+    assert draft.adapter
+    add_adapter(model := load_skeleton(str(base), print), draft.adapter, draft.seed)
+    measured = {
+        "passes": measure_passes(model, length, packs=True),
+        "num_expert_parameters": num_packable_values(model),
+    }
+    footprint = _footprint(model, 1, 1, length).model_copy(update=measured)
+    genesis = GenesisSpec(
+        num_parameters=num_parameters(model),
+        tensors=tuple(TensorLayout(name=n, shape=s) for n, s in parameter_shapes(model).items()),
+        config=config_table(model),
+        state_digests=(),
+        manifest=Manifest(task="chat", files=(), footprint=footprint, versions={}),
+    )
+    return draft.model_copy(update={"genesis": genesis})
+
+
+def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVICE) -> InnerLoop:
+    assert spec.adapter
+    model = load_checkpoint(str(spec.model.checkpoint), fit.precision, device)
+    add_adapter(model, spec.adapter, spec.seed)
+    balance_on_request(model)
+    fragments = plan_fragments(parameter_shapes(model), 1, ())
+    return InnerLoop(model, Chats(lengths), spec.inner, fragments, device, fit=fit)
+
+
+def peak_bytes(spec: RunSpec, fit: Fit) -> int:
+    """Returns the peak of loading and training. The second pass of its second step finds moments
+    and gradients, and has packed rows if the model takes them."""
+    assert spec.footprint
+    gc.collect()
+    LEDGER.peak_bytes = before = LEDGER.used_bytes
+    length, lengths = spec.footprint.example_tokens_max, [8]
+    loop = loop_of(spec, fit, lengths)
+    assert loop.step().tokens
+    row = [length // 2] * 2 if loop._packs else [length]
+    lengths[:] = [length] + row * (2 * fit.micro_batch_size - 1)
+    assert loop.step().tokens and loop.fit == fit
+    return LEDGER.peak_bytes - before

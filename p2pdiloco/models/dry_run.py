@@ -1,0 +1,120 @@
+"""Runs torch code on the CPU without its large computations, and counts the memory of its tensors.
+
+A large result has its real shape and type, and zeros whose pages are never touched. Small ones are
+computed. Unlike with meta or fake tensors, code that reads values runs too, such as a router.
+"""
+
+import mmap
+import sys
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+COMPUTED_VALUES_MAX = 1 << 16
+"""Covers the positions of a pass and the choices of its routers."""
+
+_MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
+"""Without it, Linux refuses a block beyond its memory. Python names it from 3.13 on."""
+
+
+class DryRun(TorchDispatchMode):
+    """Counts the tensors that are made within it, for as long as they live."""
+
+    def __init__(self, earlier: "DryRun | None" = None) -> None:
+        """An `earlier` run lends the shapes that it has worked out."""
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.used_bytes = self.peak_bytes = 0
+        self._shapes: dict[str, Any] = earlier._shapes if earlier else {}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func.is_view:
+            return func(*args, **kwargs)
+        inputs = tensors_in([*args, *kwargs.values()])
+        results = self.execute(func, *args, **kwargs)
+        known = [each.untyped_storage() for each in inputs]
+        for storage in (each.untyped_storage() for each in tensors_in(results)):
+            if not any(storage is each for each in known):
+                self._count(storage.nbytes())
+                weakref.finalize(storage, self._count, -storage.nbytes())
+        return results
+
+    def _count(self, num_bytes: int) -> None:
+        self.used_bytes += num_bytes
+        self.peak_bytes = max(self.peak_bytes, self.used_bytes)
+
+    def execute(self, func: Any, *args: Any, **kwargs: Any) -> Any:
+        """Returns an operation's results without counting them."""
+        is_small = _are_small(inputs := tensors_in([*args, *kwargs.values()]))
+        if func._schema.is_mutable:
+            written = args[:1] if func._opname.endswith("_") else tensors_in([*kwargs.values()])
+            resizes = not all(map(Tensor.numel, tensors_in(written)))
+            if is_small or resizes or not written or torch.Tag.inplace_view in func.tags:
+                return func(*args, **kwargs)
+            results = tuple(written[: len(func._schema.returns)])
+            return results[0] if len(results) == 1 else results or None
+        if func._opname == "_unsafe_view" or (is_small and _stays_small(func, inputs)):
+            return func(*args, **kwargs)
+        key = repr(
+            (id(func), mapped(lambda t: (t.shape, t.stride(), t.dtype), [args, *kwargs.items()]))
+        )
+        if key not in self._shapes:
+            self._shapes[key] = shapes_of(func, args, kwargs)
+        shapes = self._shapes[key]
+        if shapes is None or (is_small and _are_small(tensors_in(shapes))):
+            return func(*args, **kwargs)
+        return mapped(untouched_like, shapes)
+
+
+def shapes_of(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Returns an operation's results on the meta device, or None if they depend on values."""
+    args, named = mapped(_on_meta, [args, [*kwargs.items()]])
+    if func._opname == "_grouped_mm":  # its meta kernel takes only bf16
+        left, right, ends = args[:3]
+        return left.new_empty(*ends.shape * (right.ndim == 2), len(left), right.shape[-1])
+    try:
+        return func(*args, **dict(named) | ({"device": "meta"} if "device" in kwargs else {}))
+    except RuntimeError:
+        return None
+
+
+def untouched_like(like: Tensor) -> Tensor:
+    """Returns zeros on the CPU with the layout of a meta tensor. They take no memory."""
+    if not (num_bytes := like.untyped_storage().nbytes()):
+        return torch.empty_like(like, device="cpu")
+    pages = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    return torch.frombuffer(pages, dtype=like.dtype).as_strided_(like.shape, like.stride())
+
+
+def mapped(change: Callable[[Tensor], Any], value: Any) -> Any:
+    """Changes the tensors in nested lists and tuples, in a fraction of the time of `tree_map`."""
+    if isinstance(value, list | tuple):
+        changed = [mapped(change, each) for each in value]
+        return changed if isinstance(value, list) else tuple(changed)
+    return change(value) if isinstance(value, Tensor) else value
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    found: list[Tensor] = []
+    mapped(found.append, value)
+    return found
+
+
+def _on_meta(tensor: Tensor) -> Tensor:
+    return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
+
+
+def _are_small(tensors: list[Tensor]) -> bool:
+    return all(each.numel() <= COMPUTED_VALUES_MAX for each in tensors)
+
+
+def _stays_small(func: Any, inputs: list[Tensor]) -> bool:
+    """Tells that of elementwise operations, whose meta kernels take longer than the real ones."""
+    if torch.Tag.pointwise not in func.tags:
+        return False
+    return bool(np.prod(np.broadcast_shapes(*(t.shape for t in inputs))) <= COMPUTED_VALUES_MAX)

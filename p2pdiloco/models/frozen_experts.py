@@ -1,0 +1,171 @@
+"""Frozen experts in 4 bits, and adapters on experts without a copy of their weights.
+
+transformers quantizes linear layers only. bitsandbytes can unpack a whole stack on each use, and
+peft adds an adapter to a copy of it; autograd then keeps that copy, and computes its gradient. For
+gpt-oss-20b each of the three is 1.6 GB in one layer. Here bitsandbytes unpacks a few experts at a
+time, and an adapter multiplies the tokens.
+
+Shapes: T tokens, K experts per token, N = T K sorted by expert, E experts, I inputs, O outputs,
+R rank, H hidden.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from transformers.integrations.moe import _grouped_mm
+
+from p2pdiloco.models.experts import expert_modules
+from p2pdiloco.models.fit import UNPACKED_VALUES
+
+_RANK_MULTIPLE = 8
+"""The rows of a grouped product must be multiples of 16 bytes."""
+
+
+def num_packable_values(model: torch.nn.Module) -> int:
+    """Counts the frozen values that `packing_experts` would put into 4 bits."""
+    modules = filter(_is_standard, expert_modules(model).values())
+    weights = (each for module in modules for each in module.parameters(recurse=False))
+    return sum(each.numel() for each in weights if each.ndim == 3 and not each.requires_grad)
+
+
+@contextmanager
+def packing_experts() -> Iterator[None]:
+    """Quantizes each stack as it is loaded, to NF4 with 8-bit scales."""
+    with register_module_parameter_registration_hook(_pack):
+        yield
+
+
+def adapt_by_tokens(model: torch.nn.Module) -> None:
+    """Takes over from peft's wrappers of experts, unless grouped products are switched off."""
+    for name, experts in expert_modules(model).items():
+        wrapper = model.get_submodule(name.partition(".base_layer")[0])
+        if wrapper is not experts and _is_standard(experts):
+            experts.forward = partial(_forward, experts)
+            wrapper.forward = partial(_forward_adapted, wrapper)
+
+
+def _is_standard(module: torch.nn.Module) -> bool:
+    """Whether it is experts with the layout that transformers' own kernels rely on."""
+    return hasattr(module, "has_gate") and hasattr(module, "is_transposed")
+
+
+def _pack(experts: Any, name: str, stack: Tensor) -> Any:
+    if (
+        stack.is_meta
+        or stack.ndim != 3
+        or not (_is_standard(experts) and stack.is_floating_point())
+    ):
+        return None
+    from bitsandbytes.functional import quantize_4bit  # an optional package
+
+    stack_eoi = stack.detach().mT if experts.is_transposed else stack.detach()
+    blocks = torch.split(stack_eoi, max(1, UNPACKED_VALUES // stack[0].numel()))
+    parts = [
+        quantize_4bit(b.contiguous(), quant_type="nf4", compress_statistics=True) for b in blocks
+    ]
+    packed = torch.nn.Parameter(
+        torch.cat([data for data, _ in parts]).view(len(stack), -1, 1), False
+    )
+    # peft takes the shape of an adapter from the first, and transformers would draw new values.
+    vars(packed).update(ds_shape=stack.shape, _is_hf_initialized=True)
+    vars(experts).setdefault("quant_states", {})[name] = [state for _, state in parts]
+    experts.forward = partial(_forward, experts)
+    return packed
+
+
+def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
+    experts = wrapper.get_base_layer()
+    is_grouped = experts.config._experts_implementation != "eager" or hasattr(
+        experts, "quant_states"
+    )
+    if wrapper.disable_adapters or wrapper.merged or not is_grouped:
+        return type(wrapper).forward(wrapper, *inputs, **named)
+    adapters = [each for each in wrapper.modules() if isinstance(each, type(wrapper))]
+    return experts(*inputs, **named, adapters=adapters)
+
+
+def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **named: Tensor) -> Any:
+    if not (adapters or hasattr(experts, "quant_states")):
+        return type(experts).forward(experts, *inputs, **named)
+    hidden_th, chosen_tk, weights_tk = *inputs, *named.values()
+    chosen_n, order_n = chosen_tk.flatten().sort()
+    numbers_e = torch.arange(len(experts.down_proj), device=chosen_n.device)
+    ends_e = torch.searchsorted(chosen_n, numbers_e, right=True, out_int32=True)
+
+    def project(name: str, rows_ni: Tensor) -> Any:
+        rows_no = _base_product(experts, name, rows_ni, ends_e)
+        for adapter in adapters:
+            if adapter.parameter_name == name:
+                rows_no = rows_no + _adapter_product(adapter, rows_ni.to(rows_no.dtype), ends_e)
+        return rows_no + getattr(experts, f"{name}_bias")[chosen_n] if experts.has_bias else rows_no
+
+    rows = hidden_th[order_n // chosen_tk.shape[1]]
+    if experts.has_gate:
+        rows = project("down_proj", experts._apply_gate(project("gate_up_proj", rows)))
+    else:
+        rows = project("down_proj", experts.act_fn(project("up_proj", rows)))
+    if experts.has_post_expert_norm:
+        rows = experts._apply_post_expert_norm(rows, chosen_n)
+    rows_tkh = rows[order_n.argsort()].view(*chosen_tk.shape, -1)
+    return (rows_tkh * weights_tk[..., None]).sum(1).to(hidden_th.dtype)
+
+
+def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> Any:
+    stack = getattr(experts, name)
+    if not hasattr(experts, "quant_states"):
+        return _grouped_mm(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
+    if torch.is_autocast_enabled(kind := rows_ni.device.type):
+        rows_ni = rows_ni.to(torch.get_autocast_dtype(kind))
+    multiply = partial(_multiply, stack, experts.quant_states[name], ends_e, [0, *ends_e.tolist()])
+    return _PackedProduct.apply(rows_ni, multiply)  # type: ignore[no-untyped-call]
+
+
+def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:
+    (name,) = adapter.active_adapters
+    rank, dtype = adapter.r[name], rows_ni.dtype
+    a_eri = adapter.lora_A[name].weight.to(dtype).unflatten(0, (-1, rank))
+    b_ero = adapter.lora_B[name].weight.to(dtype).unflatten(1, (rank, -1)).permute(2, 1, 0)
+    a_eri, b_ero = (pad(m, (0, 0, 0, -rank % _RANK_MULTIPLE)).contiguous() for m in (a_eri, b_ero))
+    rows_nr = _grouped_mm(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
+    return _grouped_mm(rows_nr, b_ero, ends_e)
+
+
+def _multiply(
+    packed: Tensor,
+    states: Sequence[Any],
+    ends_e: Tensor,
+    starts: Sequence[int],
+    rows: Tensor,
+    is_backward: bool,
+) -> Tensor:
+    """Multiplies each expert's rows by its matrix. It unpacks no block that has no rows."""
+    from bitsandbytes.functional import dequantize_4bit
+
+    products, last = [], 0
+    for state in states:
+        first, last = last, last + state.shape[0]
+        if len(own := rows[starts[first] : starts[last]]):
+            block_eoi = dequantize_4bit(packed[first:last].view(-1, 1), state).to(rows.dtype)
+            ends = ends_e[first:last] - starts[first]
+            products.append(_grouped_mm(own, block_eoi if is_backward else block_eoi.mT, ends))
+            del block_eoi
+    return torch.cat(products)
+
+
+class _PackedProduct(torch.autograd.Function):
+    """Keeps no tensor: the backward pass unpacks the weights again."""
+
+    @staticmethod
+    def forward(context: Any, rows_ni: Tensor, multiply: Any) -> Any:
+        context.multiply = multiply
+        return multiply(rows_ni, is_backward=False)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        return context.multiply(gradients[0].contiguous(), is_backward=True), None

@@ -1,0 +1,184 @@
+"""Measures the memory of a language model's passes, whatever its architecture.
+
+Dry runs of three shapes give a fixed cost, one per token and one per pair of tokens in a row. Each
+takes one layer of every kind forward and backward, which shows the peak both with gradient
+checkpointing and without. The loss is left to `fit`.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from transformers import PreTrainedModel
+from transformers.modeling_layers import GradientCheckpointingLayer
+
+from p2pdiloco.models.dry_run import DryRun, mapped, tensors_in, untouched_like
+from p2pdiloco.models.experts import mixture_names
+from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent
+from p2pdiloco.spec.genesis import Cost, PassMemory
+
+LENGTH_MAX = 4096
+"""The costs of longer rows are extrapolated, since recurrent layers loop over the tokens."""
+NUM_ROWS = 2
+
+Shape = tuple[int, int]
+"""Rows, and tokens in each."""
+
+
+def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[PassMemory, ...]:
+    """Returns the costs of rows of up to `length` tokens, for a model in float32 on the CPU. If the
+    task `packs` rows, attention needs masks. Recurrent layers rule that out,
+    and may pad a row to whole chunks."""
+    pads = is_recurrent(model)
+    length = max(2, min(length, LENGTH_MAX))
+    shapes = [(1, length), (NUM_ROWS, length), (NUM_ROWS, length // 2)]
+    shapes += [(NUM_ROWS, min(length, PROBE_TOKENS))] * pads
+    probe, found = _Probe(model, packs and not pads), []
+    for is_half, is_fused in product((False, True), repeat=2):
+        with (
+            _in_bf16(model) if is_half else nullcontext(),
+            nullcontext() if is_fused else sdpa_kernel(SDPBackend.MATH),
+        ):
+            measured = [probe.measure(*shape) for shape in shapes]
+        costs = {name: _fitted(shapes, [each[name] for each in measured]) for name in measured[0]}
+        kept = costs["kept"]
+        shortest = max(0, measured[-1]["kept"] - kept.fixed) // NUM_ROWS // max(1, kept.per_token)
+        padding = max(0, shortest - PROBE_TOKENS) if pads else 0
+        found.append(
+            PassMemory(is_half=is_half, is_fused=is_fused, padding_tokens=padding, **costs)
+        )
+    return tuple(found)
+
+
+def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
+    """Solves for the three costs. None is negative, and the longest rows come out as measured."""
+    (num_rows, long), (_, short) = shapes[1:3]
+    one, several, shorter = num_bytes[:3]
+    fixed = max(0, min(several, one - (several - one) // (num_rows - 1)))
+    of_long, of_short = (several - fixed) / num_rows / long, (shorter - fixed) / num_rows / short
+    per_pair = int(max(0, min((of_long - of_short) / (long - short), of_long / long)))
+    return Cost(fixed=fixed, per_token=round(of_long - per_pair * long), per_pair=per_pair)
+
+
+@dataclass(frozen=True, slots=True)
+class _Layer:
+    kept_bytes: int
+    peak_bytes: int
+    outputs: Any
+    """In their shapes, without memory."""
+
+
+class _ReachedHead(Exception):
+    pass
+
+
+class _Probe:
+    """Runs a model as under checkpointing, and adds up what its layers would keep without."""
+
+    def __init__(self, model: PreTrainedModel, packs: bool) -> None:
+        self._model, self._packs, self._run = model, packs, DryRun()
+        self._kinds = {layer: _kind_of(layer) for layer in _layers_of(model)}
+        uncached = mixture_names(model)
+        trained = (w for n, w in model.named_parameters() if w.requires_grad and n not in uncached)
+        self._cast_bytes = 2 * sum(map(Tensor.numel, trained))
+
+    def measure(self, num_rows: int, length: int) -> dict[str, int]:
+        """Returns the bytes for each cost of a `PassMemory`."""
+        self._run = DryRun(self._run)
+        model, run = self._model, self._run
+        known: dict[str, _Layer] = {}
+        inputs: list[object] = []
+        kept = peak = checkpointed_peak = at_head = 0
+
+        def call(layer: torch.nn.Module, *args: Any, **options: Any) -> Any:
+            nonlocal kept, peak, checkpointed_peak
+            inputs.append((args, options))
+            held, kind = run.used_bytes, self._kinds[layer]
+            if kind not in known:
+                known[kind] = self._measure_layer(layer, args, options)
+            checkpointed_peak = max(checkpointed_peak, held + known[kind].peak_bytes)
+            peak = max(peak, kept + held + known[kind].peak_bytes)
+            kept += known[kind].kept_bytes
+            return mapped(lambda each: _leaf(each.new_zeros(each.shape)), known[kind].outputs)
+
+        def stop(*_: object) -> NoReturn:
+            nonlocal at_head
+            at_head = run.used_bytes
+            raise _ReachedHead
+
+        batch = {"input_ids": torch.ones(num_rows, length, dtype=torch.long)}
+        if self._packs:
+            batch["position_ids"] = (torch.arange(length) % max(1, length - 1)).repeat(num_rows, 1)
+        with ExitStack() as undo, suppress(_ReachedHead), torch.random.fork_rng(devices=[]), run:
+            undo.callback(inputs.clear)
+            undo.enter_context(model.get_output_embeddings().register_forward_pre_hook(stop))
+            for layer in self._kinds:
+                layer.forward = partial(call, layer)
+                undo.callback(delattr, layer, "forward")
+            model(**batch, use_cache=False)
+            raise ValueError("the model does not call its head")
+        kept += at_head
+        if not model.supports_gradient_checkpointing:
+            at_head, checkpointed_peak = kept, peak
+        elif torch.is_autocast_enabled("cpu"):  # it keeps its copies until the forward pass ends
+            at_head += self._cast_bytes
+        return {
+            "kept": kept,
+            "peak": peak,
+            "checkpointed_kept": at_head,
+            "checkpointed_peak": checkpointed_peak,
+        }
+
+    def _measure_layer(self, layer: torch.nn.Module, args: Any, options: dict[str, Any]) -> _Layer:
+        run = self._run
+        run.peak_bytes = before = run.used_bytes
+        first = mapped(_leaf, args[:1])
+        outputs = type(layer).forward(layer, *first, *args[1:], **options)
+        output = tensors_in(outputs)[0]
+        outputs = mapped(lambda each: each.new_zeros(()).expand(each.shape), outputs)
+        kept = run.used_bytes - before - output.nbytes
+        if sources := [t for t in (*tensors_in(first), *layer.parameters()) if t.requires_grad]:
+            with torch.autocast("cpu", enabled=False):
+                torch.autograd.grad(output, sources, torch.zeros_like(output), allow_unused=True)
+        return _Layer(kept, run.peak_bytes - before, outputs)
+
+
+def _leaf(tensor: Tensor) -> Tensor:
+    return tensor.detach().requires_grad_(tensor.is_floating_point())
+
+
+def _layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
+    for child in module.children():
+        yield from [child] if isinstance(child, GradientCheckpointingLayer) else _layers_of(child)
+
+
+def _kind_of(layer: torch.nn.Module) -> str:
+    """Layers of one kind differ only in their numbers, such as their weights and their index."""
+    shapes = [(name, each.shape, each.requires_grad) for name, each in layer.named_parameters()]
+    values = (value for module in layer.modules() for value in vars(module).values())
+    return repr((shapes, [value for value in values if isinstance(value, str | bool | None)]))
+
+
+@contextmanager
+def _in_bf16(model: PreTrainedModel) -> Iterator[None]:
+    """Makes the model compute as a learner's in 16 bits does, with zeros for its frozen weights."""
+    with ExitStack() as undo, torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
+
+        def change(owner: object, name: str, value: object) -> None:
+            undo.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+        for weight in model.parameters():
+            if weight.is_floating_point() and not weight.requires_grad:
+                like = torch.empty(weight.shape, dtype=torch.bfloat16, device="meta")
+                change(weight, "data", untouched_like(like))
+        for module in model.modules():
+            if hasattr(module, "cast_input_dtype_enabled"):
+                change(module, "cast_input_dtype_enabled", False)
+        yield

@@ -1,0 +1,129 @@
+"""The plan holds for every family, and for passes that a budget of tokens cuts."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+import pytest
+import torch
+
+from benchmarks.harness.families import FAMILIES
+from benchmarks.harness.planned_step import loop_of, peak_bytes, run_of
+from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
+from p2pdiloco.models import fused_attention
+from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
+from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, learner_bytes, plan_fit
+from p2pdiloco.spec import RunSpec
+
+Runs = Callable[[str, int], RunSpec]
+EXHAUSTIVE = pytest.mark.exhaustive
+FITS = {"bf16": Fit("bf16", 1), "4bit": Fit("4bit", 1, True)}
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
+    def build(kind: str, length: int) -> RunSpec:
+        FAMILIES[kind].model().save_pretrained(base := tmp_path_factory.mktemp(kind))
+        return run_of(base, length)
+
+    return cache(build)
+
+
+@pytest.mark.parametrize(
+    ("kind", "length", "fit", "row"),
+    [
+        *(
+            pytest.param(
+                kind,
+                n,
+                fit,
+                AMPERE,
+                id=f"{kind}-{n}-{name}",
+                marks=() if (kind, n, name) == ("gpt_oss", 256, "4bit") else EXHAUSTIVE,
+            )
+            for kind in FAMILIES
+            for n in (256, 2048)
+            for name, fit in FITS.items()
+        ),
+        pytest.param("qwen3_5_text", 256, Fit("bf16", 8), AMPERE, marks=EXHAUSTIVE),
+        pytest.param("llama", 256, Fit("float32", 4), MPS, marks=EXHAUSTIVE),
+        pytest.param("gemma4_text", 256, Fit("4bit", 1, True), MPS, marks=EXHAUSTIVE),
+    ],
+)
+def test_the_plan_is_near_the_peak(
+    kind: str, length: int, fit: Fit, row: DeviceTraits, runs: Runs, ledger: Ledger
+) -> None:
+    spec, ledger.memory_bytes = runs(kind, length), 1 << 32
+    with imitating(row):
+        ratio = learner_bytes(spec, fit, row) / peak_bytes(spec, fit)
+    print(f"plan / peak: {ratio:.2f}")  # noqa: T201  # for `pytest -s`
+    assert 0.9 <= ratio <= 1.3
+
+
+@pytest.mark.parametrize("kind", ["llama", pytest.param("granitemoehybrid", marks=EXHAUSTIVE)])
+def test_only_the_long_example_is_checkpointed_and_all_passes_fit(
+    kind: str, runs: Runs, ledger: Ledger
+) -> None:
+    spec, lengths, passes = runs(kind, 1024), [1024, *[40] * 9], []
+    free = int(0.7 * learner_bytes(spec, Fit("float32", 1), AMPERE) / USABLE_SHARE)
+    fit = plan_fit(spec, Device(free, traits=AMPERE), Preferences())
+    ledger.memory_bytes = ledger.used_bytes + free
+    with imitating(AMPERE):
+        loop = loop_of(spec, fit, lengths)
+        loop.model.model.layers[0].register_forward_pre_hook(
+            lambda layer, inputs: passes.append(
+                (*inputs[0].shape[:2], layer.gradient_checkpointing)
+            )
+        )
+        losses = [loop.step().loss for _ in range(2)]
+    assert loop.fit == fit
+    assert {each[1:] for each in passes if each[1] >= 40} == {(1024, True), (40, False)}
+    assert max(rows for rows, width, _ in passes if width == 40) > 1
+    by_rows = loop_of(spec, replace(fit, budget=None), lengths, "cpu")
+    assert losses == pytest.approx([by_rows.step().loss for _ in range(2)], abs=1e-5)
+
+
+@pytest.mark.parametrize("wanted", [{"micro_batch_size": 2}, {"gradient_checkpointing": True}])
+def test_what_the_owner_has_fixed_holds_for_every_pass(wanted: dict, runs: Runs) -> None:
+    card = Device(1 << 30, traits=AMPERE)
+    assert plan_fit(runs("llama", 1024), card, Preferences(**wanted)).budget is None
+
+
+def test_each_failure_plans_less_memory(runs: Runs) -> None:
+    spec, card = runs("llama", 1024), Device(1 << 30, traits=AMPERE)
+    fits = list(dict.fromkeys(plan_fit(spec, card, Preferences(), n) for n in range(9)))
+    sizes = [learner_bytes(spec, fit, AMPERE) for fit in fits]
+    assert sizes == sorted(set(sizes), reverse=True) and fits[0].budget and not fits[-1].budget
+
+
+@EXHAUSTIVE
+def test_tables_per_layer_never_reach_a_card(tmp_path: Path, ledger: Ledger) -> None:
+    model = FAMILIES["gemma4_text"].model(vocab_size_per_layer_input=1 << 15)
+    model.save_pretrained(tmp_path)
+    spec, fit = run_of(tmp_path, 32), Fit("4bit", 1, True)
+    with imitating(AMPERE):
+        taken = max(peak_bytes(spec, fit), learner_bytes(spec, fit, AMPERE))
+        loss = loop_of(spec, fit, [32]).step().loss
+    assert taken < model.model.embed_tokens_per_layer.weight.numel()
+    assert loss == pytest.approx(loop_of(spec, fit, [32], "cpu").step().loss, abs=0.005)
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(("row", "types"), [(AMPERE, ("float32", "bf16")), (MPS, ())])
+def test_a_trial_finds_fused_attention(row: DeviceTraits, types: tuple[str, ...]) -> None:
+    with imitating(row):
+        assert fused_attention.try_fused_attention(DEVICE, 32) == types
+
+
+def test_a_wrong_fused_kernel_is_switched_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    attend, is_on = (
+        fused_attention.scaled_dot_product_attention,
+        torch.backends.cuda.flash_sdp_enabled,
+    )
+    monkeypatch.setattr(
+        fused_attention, "scaled_dot_product_attention", lambda *a, **k: attend(*a, **k) + is_on()
+    )
+    kinds = torch.nn.attention.SDPBackend
+    with torch.nn.attention.sdpa_kernel([kinds.MATH, kinds.FLASH_ATTENTION]):  # restores them
+        assert fused_attention.try_fused_attention("cpu", 32) == () and not is_on()

@@ -1,0 +1,68 @@
+"""A run on each family of the manual's table has the loss of transformers."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tiny_checkpoint import write_chats, write_checkpoint
+from transformers import PreTrainedModel
+
+from benchmarks.harness.families import FAMILIES
+from p2pdiloco.learn.packing import objection_to_packing
+from p2pdiloco.models.experts import balancing_coefficient
+from p2pdiloco.models.fit import Device, Preferences, plan_fit
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import canonical_bytes
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.trial import try_draft
+
+
+def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tuple[Task, str]:
+    """Returns a LoRA run on chats, and the warnings of `check`."""
+    write_checkpoint(folder / "base", model)
+    write_chats(folder / "chats.jsonl")
+    data = DataSpec(source="files", paths=(str(folder / "chats.jsonl"),), sequence_length=128)
+    base = ModelSpec(checkpoint=str(folder / "base"))
+    draft = with_defaults(
+        RunSpec(name="a", defaults=defaults, model=base, adapter=AdapterSpec(), data=data)
+    )
+    checked = try_draft(TrialRequest(draft=draft, directory=folder / "run"))
+    task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(folder / "run"))
+    return task, "\n".join(checked.report.warnings)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [k if k == "gpt_oss" else pytest.param(k, marks=pytest.mark.exhaustive) for k in FAMILIES],
+)
+def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
+    family = FAMILIES[kind]
+    task, _ = start(theirs := family.model(initializer_range=0.1), tmp_path)
+    fit = plan_fit(task.spec, Device(1 << 32), Preferences())
+    assert fit.budget, "its passes were measured"
+    result, nats = task.trainer(task.model(), "a", "cpu", fit).step(), 0.0
+    for each in task.batches("a").next_batch(task.spec.inner.batch_size):
+        labels = torch.tensor(np.where(each.is_target, each.tokens, -100))[None]
+        loss = theirs(torch.tensor(each.tokens)[None], labels=labels, use_cache=False).loss
+        nats += each.num_targets * loss.item()
+    assert result.loss == pytest.approx(nats / result.tokens, abs=1e-4)
+    assert (objection_to_packing(theirs) is None) == family.packs
+    assert (theirs.config._attn_implementation == "sdpa") == family.fuses_attention
+
+
+@pytest.mark.parametrize(
+    ("defaults", "asks"),
+    [("0.4", False), pytest.param(DEFAULTS, True, marks=pytest.mark.exhaustive)],
+)
+def test_an_older_run_or_a_config_that_asks_keeps_the_balancing_loss_with_a_warning(
+    defaults: str, asks: bool, tmp_path: Path
+) -> None:
+    task, warnings = start(FAMILIES["gpt_oss"].model(output_router_logits=asks), tmp_path, defaults)
+    assert balancing_coefficient(task.model()) == 0.9 and "0.9 times the routers'" in warnings
+    for key in (b'"passes"', b'"num_expert_parameters"'):  # older nodes would refuse them
+        assert (key in canonical_bytes(task.spec)) == (defaults == DEFAULTS)
