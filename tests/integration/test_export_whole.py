@@ -305,7 +305,16 @@ def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
         export_checkpoint(member.directory, Path("out"), gguf="f16")
 
 
-@pytest.mark.parametrize("form", ["merged", "adapter", "adapter merged by new"])
+@pytest.mark.parametrize(
+    "form",
+    [
+        "merged",
+        *(
+            pytest.param(each, marks=pytest.mark.exhaustive)
+            for each in ("adapter", "adapter merged by new")
+        ),
+    ],
+)
 def test_every_round_keeps_the_terms_of_the_original_checkpoint(form: str) -> None:
     write_checkpoint(BASE)
     for name in ("README.md", "USE_POLICY.md"):

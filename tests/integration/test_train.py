@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from local_hub import TOKEN, local_hub
 from tiny_checkpoint import write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import (
@@ -168,3 +169,27 @@ def test_a_run_that_overfits_stops_early_and_exports_its_best_model(tmp_path: Pa
         for name in ("sums-model", "best", "newest")
     )
     assert ours == best != newest
+
+
+@pytest.mark.exhaustive
+def test_gguf_and_push_follow_the_export_and_a_failed_upload_is_tried_again(tmp_path: Path) -> None:
+    words = command(tmp_path, "--epochs", "1", "--rank", "4", "--system", "Add.", "--lr", "1e-3")
+    with ExitStack() as stack:
+        hub = stack.enter_context(local_hub())
+        variables = {"HF_ENDPOINT": hub.url, "HF_TOKEN": TOKEN, "HF_HUB_DISABLE_XET": "1"}
+        variables |= {"HF_HUB_OFFLINE": "0", "HOME": str(tmp_path), "XDG_DATA_HOME": ""}
+        hub.refusals["/commit/"] = (413, {"error": "too large"})
+        for code, outcome in ((1, "but not uploaded"), (0, "had ended before")):
+            done = subprocess.run(
+                cli_command(*words, "--no-upnp", "--gguf", "--push", "sums"),
+                env=os.environ | variables | {"no_proxy": "127.0.0.1"},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+            )
+            assert done.returncode == code and outcome in done.stdout, done.stdout + done.stderr
+            hub.refusals.clear()
+    model, gguf = sorted(tmp_path.glob("sums-model*"))
+    files = {path.name: path.read_bytes() for each in (gguf, model) for path in each.iterdir()}
+    assert hub.repositories["ada/sums"] == files and "sums-f16.gguf" in files
+    assert b"adapter.rank = 4" in files["README.md"] and b"Add." in files["Modelfile"]

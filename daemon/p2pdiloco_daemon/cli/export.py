@@ -74,7 +74,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--gguf",
         nargs="?",
         const="f16",
-        type=_gguf_type,
+        type=gguf_type,
         choices=GGUF_TYPES,
         help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: f16)",
     )
@@ -183,7 +183,7 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
         require_account(arguments.push)
 
 
-def _gguf_type(word: str) -> str:
+def gguf_type(word: str) -> str:
     """Parses a GGUF type in either case, since llama.cpp spells them in capitals."""
     if word.lower() not in GGUF_TYPES:
         raise argparse.ArgumentTypeError(
@@ -244,13 +244,10 @@ def _command(*steps: Sequence[object]) -> str:
 def _push(directory: Path, repository: str, num_merges: int) -> None:
     from p2pdiloco_daemon.export.push import NOT_UPLOADED, push
 
-    retry = shlex.join(["hf", "upload", "--private", repository, str(directory), "."])
     if any(directory.glob(NOT_UPLOADED)):
-        retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
         print("warning: the adapter's base is not uploaded; its users need it", file=sys.stderr)
     print(f"uploading to {repository}", flush=True)
-    address = push(directory, repository, f"Export of p2pdiloco after {num_merges} merges", retry)
-    print(f"uploaded: {address}; a new repository is private until you change its settings")
+    print(push(directory, repository, num_merges))
 
 
 def _which_model(averages: Sequence[Average]) -> str:

@@ -17,6 +17,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
+from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.new import add_draft_options
@@ -25,6 +26,7 @@ from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
 from p2pdiloco_daemon.cli.tries import directory_for, owner_of
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -72,6 +74,20 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="where to export the model (default: NAME-model, beside FILE)",
     )
     parser.add_argument(
+        "--gguf",
+        nargs="?",
+        const=GGUF_TYPES[0],
+        type=gguf_type,
+        choices=GGUF_TYPES,
+        help="also export it for llama.cpp and Ollama, beside the model (default type: f16)",
+    )
+    parser.add_argument(
+        "--push",
+        metavar="REPO",
+        help="also upload what is exported to this repository on the Hugging Face hub; a new one "
+        "is private, and is made before the training",
+    )
+    parser.add_argument(
         "--stay",
         action="store_true",
         help="after the export, keep the status page up and serve late members until Ctrl-C",
@@ -91,6 +107,10 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     _require_own_names(arguments.invite)
+    if arguments.push is not None:
+        from p2pdiloco_daemon.export.push import require_account
+
+        require_account(arguments.push)
     arguments.file = spec_file_for(arguments)
     draft = read_spec_file(arguments.file)
     if draft.model.module:
@@ -102,7 +122,13 @@ def run(arguments: argparse.Namespace) -> int:
             f"{arguments.file} differs from the run that has started ({'; '.join(changes[:5])}), "
             "so this is a new run with new invites; the old one goes on with its file as it was"
         )
-    export = FinalExport(file=arguments.file, directory=arguments.dir, out=arguments.out)
+    export = FinalExport(
+        file=arguments.file,
+        directory=arguments.dir,
+        out=arguments.out,
+        gguf=arguments.gguf,
+        repository=arguments.push,
+    )
     export.require_place()
     if changed := changed_data(arguments.file, draft, arguments.dir):
         print(
@@ -122,6 +148,12 @@ def _serve(
     arguments: argparse.Namespace, draft: RunSpec, owner: Identity, export: FinalExport
 ) -> None:
     with bootstrap.opened_run(arguments, draft, owner) as options:
+        if export.gguf:
+            require_gguf(options.directory)
+        if export.repository:
+            from p2pdiloco_daemon.export.push import require_repository
+
+            require_repository(export.repository)
         spec, directory = options.signed.spec, _reserve_node(options)
         options = replace(options, node_directory=directory)
         # imported late: hivemind takes seconds, and a mistake should be told at once

@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import re
 import shlex
+import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,15 +13,17 @@ from tempfile import TemporaryDirectory
 from pydantic import BaseModel
 
 from p2pdiloco.display import printable
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of
 from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
+from p2pdiloco_daemon.export.launch import PUSH
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
 from p2pdiloco_daemon.system.output import queuing_children
+from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
 from p2pdiloco_daemon.system.waiting import first_of
@@ -34,6 +39,13 @@ class _Note(BaseModel, frozen=True):
     """Tells apart two lineages of as many merges. Releases up to 0.4.0 did not note them."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Model:
+    source: Path
+    folder: Path
+    num_merges: int
+
+
 @dataclass(slots=True, kw_only=True)
 class FinalExport:
     """The export of the run in `file`, whose first peer has `directory`."""
@@ -41,13 +53,21 @@ class FinalExport:
     file: Path
     directory: Path
     out: Path | None
+    gguf: str | None = None
+    repository: str | None = None
     exit_code: int | None = None
     """None until it has ended."""
 
     def require_place(self) -> None:
-        """Refuses at the start a place that the export would refuse at the end."""
+        """Refuses at the start a place that the export would refuse at the end. A second try goes
+        beside the model of the first."""
         note = read_model(self._note_path, _Note)
-        if self.out and not (note and Path(note.path) == self.out.absolute()):
+        if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
+            self.out = Path(note.path)
+        elif self.out and _is_an_export(self.out):
+            self.out, taken = next(filter(_is_free, numbered(self.out.absolute()))), self.out
+            print(f"{taken} holds an earlier model, so this one will be in {self.out}")
+        elif self.out:
             require_free_directory(self.out)
         parent = next(filter(os.path.lexists, (self.out or self.file).absolute().parents))
         try:
@@ -59,29 +79,46 @@ class FinalExport:
             ) from error
 
     async def write(self, may_score: bool = True) -> None:
-        words, closing = await asyncio.to_thread(self._prepare)
-        if words and not may_score:
-            words = ["--no-evaluate", *words]
-        with queuing_children():
-            code = await _call(cli_command("export", *words)) if words else 0
-        if code and await asyncio.to_thread(_is_written, words[-1]):
-            code = 0  # it has failed while it scored the model, after it had written all
-        self.exit_code = 1 if code else 0
-        failed = "the model is not exported, but kept; type the same command again to try anew"
+        model, closing = await asyncio.to_thread(self._prepare)
+        options = [f"--from={model.source}", *["--no-evaluate"] * (not may_score)]
+        failed = "the model is not exported, but kept"
+        if await _export(model.folder, options):
+            failed = await self._pass_on(model, options)
+        self.exit_code = 1 if failed else 0
+        if failed:
+            closing = f"{failed}; type the same command again to try anew"
         absent = await asyncio.to_thread(self._absent)
-        print(failed if code else closing, *absent, sep="\n", flush=True)
+        print(closing, *absent, sep="\n", flush=True)
 
-    def _prepare(self) -> tuple[list[str], str]:
-        """Returns the arguments of `export`, unless the model is written, and the last words."""
+    async def _pass_on(self, model: _Model, options: list[str]) -> str:
+        """Makes the further exports, and returns what has failed."""
+        folders, failed = [model.folder], []
+        if self.gguf:
+            folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
+            if await _export(folder, [*options, f"--gguf={self.gguf}"]):
+                folders.insert(0, folder)  # the card that is uploaded last stays
+            else:
+                failed.append("converted to GGUF")
+        try:
+            for folder in folders if self.repository else ():
+                print(f"uploading {folder} to {self.repository}", flush=True)
+                print(await call_in_child(PUSH, (folder, str(self.repository), model.num_merges)))
+        except P2PDilocoError as error:
+            print(f"p2pdiloco: {error}", file=sys.stderr)
+            failed.append("uploaded")
+        return f"the model is in {model.folder}, but not {' or '.join(failed)}" if failed else ""
+
+    def _prepare(self) -> tuple[_Model, str]:
+        """Returns the model with its place, where it may be already, and the last words."""
         source = newest_peer(run := run_of(self.directory))
         model, note = standing_of(source, run), read_model(self._note_path, _Note)
         merges, out = (model.epoch, model.num_merges), self.out
         is_same = note and note.merges == merges and note.tokens in (None, model.tokens)
         is_written = note and is_same and not _is_free(Path(note.path))
         if note and is_written and (out is None or note.path == str(out.absolute())):
-            return [], (
+            return _Model(source.directory, Path(note.path), model.num_merges), (
                 f"this run had ended before, and its model is in {note.path}\n"
-                "for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
+                "for a new run, change an option, such as --lr or --seed"
             )
         out = next(
             filter(_is_free, numbered(out or self.file.with_name(f"{self.file.stem}-model")))
@@ -92,7 +129,7 @@ class FinalExport:
             )
         again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
         closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
-        return [f"--from={source.directory}", "--", str(out)], closing
+        return _Model(source.directory, out, model.num_merges), closing
 
     def _absent(self) -> list[str]:
         """Returns a line on the other members, unless one of them has ended with this model."""
@@ -117,6 +154,16 @@ class FinalExport:
         return self.directory / EXPORTED_FILE
 
 
+async def _export(folder: Path, options: list[str]) -> bool:
+    """Writes the folder unless that was done before. An export that fails while it scores the
+    model has written all."""
+    if not await asyncio.to_thread(_is_free, folder):
+        return True
+    with queuing_children():
+        code = await _call(cli_command("export", *options, "--", str(folder)))
+    return not code or await asyncio.to_thread(_is_written, str(folder))
+
+
 async def _call(command: list[str]) -> int:
     """Runs `export`, whose last word is its directory."""
     child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
@@ -139,6 +186,27 @@ async def _until_score_hangs(pid: int, directory: str) -> None:
 
 def _is_written(directory: str) -> bool:
     return Path(directory, "README.md").exists()
+
+
+def _is_an_export(directory: Path) -> bool:
+    with suppress(OSError):
+        return b"\n- p2pdiloco\n" in (directory / "README.md").read_bytes()  # the card's tag
+    return False
+
+
+def _is_numbered(path: Path, first: Path) -> bool:
+    return first in (path, path.with_stem(re.sub(r"(?<=.)-\d+$", "", path.stem)))
+
+
+def _place_after(model: Path, ending: str) -> Path:
+    """Returns a place that is free, or has an export that was made after the one in `model`."""
+    since = min(path.stat().st_mtime for path in model.iterdir())
+    return next(
+        place
+        for place in numbered(Path(f"{os.path.abspath(model)}-{ending}"))
+        if _is_free(place)
+        or (_is_an_export(place) and (place / "README.md").stat().st_mtime > since)
+    )
 
 
 def _is_free(directory: Path) -> bool:

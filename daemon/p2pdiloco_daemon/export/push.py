@@ -3,6 +3,7 @@
 All calls block.
 """
 
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +17,8 @@ from huggingface_hub.errors import (  # type: ignore[attr-defined]
 from huggingface_hub.utils import validate_repo_id  # type: ignore[attr-defined]
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco_daemon.export.launch import PUSH
+from p2pdiloco_daemon.system.processes.call import serve
 
 _LOG_IN = "run `hf auth login` with a token that may write, or set HF_TOKEN"
 _ADVICE = {
@@ -48,8 +51,17 @@ def require_account(repository: str) -> None:
         HfApi().whoami()
 
 
-def push(folder: Path, repository: str, message: str, retry: str) -> str:
-    """Uploads `folder`, to a new private repository if there is none. Returns its address."""
+def require_repository(repository: str) -> None:
+    """Creates it, private, if there is none. Only that shows whether the account may."""
+    with _refusals("the training has not begun"):
+        HfApi().create_repo(repository, private=True, exist_ok=True)
+
+
+def push(folder: Path, repository: str, num_merges: int) -> str:
+    """Uploads `folder`, to a new private repository if there is none. Returns what to tell."""
+    retry = shlex.join(["hf", "upload", "--private", repository, str(folder), "."])
+    if any(folder.glob(NOT_UPLOADED)):
+        retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
     has_weights = any(folder.glob("*.safetensors"))
     with _refusals(f"the export is whole, and `{retry}` sends it again"):
         api = HfApi()
@@ -57,11 +69,11 @@ def push(folder: Path, repository: str, message: str, retry: str) -> str:
         api.upload_folder(
             repo_id=made.repo_id,
             folder_path=folder,
-            commit_message=message,
+            commit_message=f"Export of p2pdiloco after {num_merges} merges",
             ignore_patterns=NOT_UPLOADED,
             delete_patterns=list(_SUPERSEDED) if has_weights else None,
         )
-    return str(made)
+    return f"uploaded: {made}; a new repository is private until you change its settings"
 
 
 @contextmanager
@@ -82,3 +94,7 @@ def _cause(error: Exception) -> str:
     said = " ".join((answer.server_message or str(error)).split())[:300]
     advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")
     return f"the hub answers {status} ({said}); {advice}"
+
+
+if __name__ == "__main__":
+    serve(PUSH, lambda request, _: push(*request))

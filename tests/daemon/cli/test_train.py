@@ -161,6 +161,7 @@ def test_a_mistake_in_the_edited_file_starts_no_second_run() -> None:
         ("missing.toml", "missing.toml"),
         ("--model base --data none.jsonl", "no such file"),
         (f"{JOB} --invite anna Anna", "empty or taken"),
+        (f"{JOB} --push a/b/c", "--push takes NAME"),
         (f"{JOB} --lr 5", "inner.learning_rate: expected"),
         (f"{JOB} --lr nan", "inner.learning_rate: expected"),
         (f"{JOB} --strategy ring", "sync.strategy"),

@@ -1,6 +1,7 @@
 """`train` ends although its export hangs in the score for the model card."""
 
 import asyncio
+import os
 import signal
 
 from p2pdiloco_daemon.cli import train_export
@@ -13,3 +14,19 @@ def test_an_export_that_hangs_after_it_has_written_is_ended(tmp_path, monkeypatc
     command = ["sh", "-c", 'touch "$0/README.md"; kill -STOP $$', str(tmp_path)]
     assert asyncio.run(train_export._call(command)) == -signal.SIGKILL
     assert f"the model is in {tmp_path}" in capsys.readouterr().out
+
+
+def test_a_second_try_is_exported_beside_the_first(tmp_path) -> None:
+    (out := tmp_path / "out").mkdir()
+    (out / "README.md").write_text("---\ntags:\n- p2pdiloco\n---\n")
+    export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=out)
+    export.require_place()
+    assert export.out == tmp_path / "out-2"
+
+
+def test_a_gguf_file_from_before_the_model_is_not_taken_for_its_own(tmp_path) -> None:
+    for age, name in enumerate(("a-gguf", "a", "a-gguf-2")):
+        (card := tmp_path / name / "README.md").parent.mkdir()
+        card.write_text("---\ntags:\n- p2pdiloco\n---\n")
+        os.utime(card, (age, age))
+    assert train_export._place_after(tmp_path / "a", "gguf") == tmp_path / "a-gguf-2"

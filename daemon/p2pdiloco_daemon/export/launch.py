@@ -1,0 +1,8 @@
+"""Declares `push` for an event loop, which could not cancel it in a thread."""
+
+from pathlib import Path
+from types import NoneType
+
+from p2pdiloco_daemon.system.processes.call import ChildFunction
+
+PUSH = ChildFunction("p2pdiloco_daemon.export.push", tuple[Path, str, int], NoneType, str)
