@@ -1,12 +1,13 @@
 """QLoRA on models of this year's sizes: the card's memory, and the cost of one long example.
 
-    python -m benchmarks.devices.vram [MODEL ... | long]
+    python -m benchmarks.devices.vram [MODEL ... | long] [--layers N]
 
 The text models have the sizes of their public configs, all their layers, and the default adapter.
 Their checkpoints are sparse files of zeros in bf16, without towers. A learner loads each on the
 stand-in, with the free memory that `check` assumes, and trains on rows of 1,024 tokens. Large
 operations allocate their results and compute nothing. The peak is that of the tensors, so it lacks
-what a real allocator wastes and what kernels take for themselves.
+what a real allocator wastes and what kernels take for themselves. With `--layers`, the whole model
+is only planned, and plan and peak are compared on so many layers.
 
 `long` plans Llama 3.1 8B for 64 chats of 256 tokens, and again with one of them at 2,048. It counts
 the operations of an epoch with those plans on the tiny Llama, in bf16.
@@ -15,6 +16,7 @@ the operations of an epoch with those plans on the tiny Llama, in bf16.
 import argparse
 import gc
 import json
+from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -83,9 +85,9 @@ MODELS: dict[str, tuple[int, dict[str, Any]]] = {
 """The card in GiB, and where the config differs from transformers' defaults."""
 
 
-def write_zeros(folder: Path, name: str) -> Path:
+def write_zeros(folder: Path, name: str, **changes: int) -> Path:
     """Writes a file for each tensor: the header of safetensors, and a hole."""
-    config, files = AutoConfig.for_model(**MODELS[name][1], dtype="bfloat16"), {}
+    config, files = AutoConfig.for_model(**MODELS[name][1] | changes, dtype="bfloat16"), {}
     config.save_pretrained(folder)
     tensors = meta_model(config).state_dict()
     if config.tie_word_embeddings:
@@ -106,10 +108,14 @@ def card(gib: int) -> Device:
     return Device((gib << 30) - CARD_TAKEN_BYTES, "bf16", traits=AMPERE)
 
 
-def measure_memory(name: str, work: Path) -> dict[str, Any]:
+def measure_memory(name: str, num_layers: int | None, work: Path) -> dict[str, Any]:
     spec, gib = run_of(write_zeros(work, name), LENGTH), MODELS[name][0]
     assert spec.footprint
     fit = plan_fit(spec, card(gib), Preferences(gradient_checkpointing=True, micro_batch_size=1))
+    stepped = spec
+    if num_layers:
+        cut = write_zeros(work / "cut", name, num_hidden_layers=num_layers, num_kv_shared_layers=0)
+        stepped = run_of(cut, LENGTH)
     gc.collect()
     # The trials of head and packing need values: the first gets its logits, and rows are packed.
     probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
@@ -119,12 +125,14 @@ def measure_memory(name: str, work: Path) -> dict[str, Any]:
         patch.object(cross_entropy, "_probe", probe_head),
         patch.object(InnerLoop, "_packs", FAMILIES[MODELS[name][1]["model_type"]].packs),
     ):
-        peak = peak_bytes(spec, fit)
+        peak = peak_bytes(stepped, fit)
     return {
         "parameters": spec.footprint.num_frozen_parameters,
         "precision": fit.precision,
         "free_bytes": card(gib).free_bytes,
         "plan_bytes": learner_bytes(spec, fit, AMPERE),
+        "layers": num_layers or "all",
+        "stepped_plan_bytes": learner_bytes(stepped, fit, AMPERE),
         "peak_bytes": peak,
         "host_bytes": host_embedding_bytes(spec, fit.precision, AMPERE),
     }
@@ -135,7 +143,7 @@ def operations_per_token(tiny: RunSpec, fit: Fit, longest: int) -> float:
     lengths, num_steps = [SHORT, 8, 8], NUM_CHATS // tiny.inner.batch_size
     loop, num_operations, num_tokens = loop_of(tiny, replace(fit, precision="bf16"), lengths), 0, 0
     loop.step()  # makes the moments, and probes the model
-    for first, times in ((longest, 1), (SHORT, num_steps - 1)):
+    for first, times in Counter([longest] + [SHORT] * (num_steps - 1)).items():
         lengths[:] = [first] + [SHORT] * (tiny.inner.batch_size - 1)
         with LEDGER.recording() as events:
             num_tokens += times * loop.step().tokens
@@ -145,7 +153,7 @@ def operations_per_token(tiny: RunSpec, fit: Fit, longest: int) -> float:
 
 def measure_long(work: Path) -> dict[str, Any]:
     FAMILIES["llama"].model(num_hidden_layers=2).save_pretrained(work / "tiny")
-    base, tiny = write_zeros(work / "base", "Llama-3.1-8B"), run_of(work / "tiny", LONG)
+    base, tiny = write_zeros(work / "base", "Llama-3.1-8B"), run_of(work / "tiny", SHORT)
     specs, found = [run_of(base, length) for length in (SHORT, LONG)], {}
     for gib in CARDS_GIB:
         short, long = (plan_fit(spec, card(gib), Preferences()) for spec in specs)
@@ -159,9 +167,22 @@ def measure_long(work: Path) -> dict[str, Any]:
 
 
 def report(found: dict[str, Any]) -> str:
-    sizes = ("parameters", "free_bytes", "plan_bytes", "peak_bytes", "host_bytes")
+    sizes = (
+        "parameters",
+        "free_bytes",
+        "plan_bytes",
+        "host_bytes",
+        "stepped_plan_bytes",
+        "peak_bytes",
+    )
     memory = [
-        [name, gib, found[name]["precision"], *(f"{found[name][s] / 1e9:.1f}" for s in sizes)]
+        [
+            name,
+            gib,
+            found[name]["precision"],
+            *(f"{found[name][s] / 1e9:.2f}" for s in sizes),
+            found[name]["layers"],
+        ]
         for name, (gib, _) in MODELS.items()
         if name in found
     ]
@@ -173,7 +194,8 @@ def report(found: dict[str, Any]) -> str:
         ]
         for gib, each in found.get("long", {}).items()
     ]
-    figures = ["parameters, B", "free, GB", "plan", "peak", "tables on the host"]
+    figures = ["parameters, B", "free, GB", "plan", "tables on the host"]
+    figures += ["plan of the layers that ran", "their peak", "their number"]
     changes = ["operations per token with a long example", "the same without a budget"]
     return "\n\n".join(
         [
@@ -186,6 +208,7 @@ def report(found: dict[str, Any]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=[*MODELS, "long"])
+    parser.add_argument("--layers", type=int)
     parser.add_argument("--output", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     quiet_libraries()
@@ -197,7 +220,9 @@ def main() -> None:
             imitating(AMPERE),
             patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
         ):
-            measure = measure_long if part == "long" else partial(measure_memory, part)
+            measure = (
+                measure_long if part == "long" else partial(measure_memory, part, arguments.layers)
+            )
             found = read_json(arguments.output) | {part: measure(Path(work))}
         write(arguments.output, found, report(found), {"models": MODELS}, part=part)
 
