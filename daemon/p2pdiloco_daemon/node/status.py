@@ -139,6 +139,7 @@ class StatusBuilder:
             run = replace(
                 run,
                 scored_on=scored_on(spec),
+                loss_per=spec.traits.loss_per,
                 accuracy_name=spec.traits.accuracy_name,
                 accuracy_meaning=spec.traits.accuracy_meaning,
             )

@@ -104,6 +104,8 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
             if kind := document.get("run", {}).get("scored_on"):
                 row["label"] = row["label"].replace("Held-out", kind.capitalize())
                 row["note"] = row["note"].replace("held-out", kind)
+            if per := document.get("run", {}).get("loss_per"):
+                row["note"] = row["note"].replace("nats per token", f"nats per {per}")
             if accuracy := document.get("run", {}).get("accuracy_name"):
                 row["label"] = row["label"].replace("accuracy", accuracy)
             cards.setdefault(figure.card, []).append(row)

@@ -64,6 +64,8 @@ class Run:
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"
     """Or "training-set", if the data is too small to hold any out. The keys keep their names."""
+    loss_per: str = "token"
+    """The loss is in nats per "token", "image" or "pair"."""
     accuracy_name: str = "accuracy"
     """What the task calls the fields and metrics of accuracy, such as "exact match"."""
     accuracy_meaning: str = "examples that the model gets right"

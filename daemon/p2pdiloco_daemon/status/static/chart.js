@@ -250,6 +250,7 @@ function wordsFor(status) {
   const words = { ...(status.learning ? (overview ? RUN_REWARD_CHART : REWARD_CHART) : overview ? RUN_CHART : LOSS_CHART) };
   if (overview?.training_curve.length) Object.assign(words, TRAIN_WORDS);
   if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
+  if (run.loss_per === "pair") Object.assign(words, { unit: "nats per pair", why: "Lower is better: below 0.693, the chosen answers have gained on the rejected ones." });
   if (run.scored_on === "training-set") {
     words.heldOut = "training set";
     words.why += " The data is too small to hold any out, so this shows only what is memorized.";
