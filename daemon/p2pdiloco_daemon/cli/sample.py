@@ -41,6 +41,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         type=_valid_text,
         help="system message of a chat; '' for none (default: the one that it was trained with)",
     )
+    parser.add_argument(
+        "--device",
+        default="auto",
+        help="for a language model, as in `join`; a GPU that is too small holds it in 4 bits "
+        "(default: %(default)s)",
+    )
     parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
     parser.add_argument(
         "--image",
@@ -65,7 +71,13 @@ def run(arguments: argparse.Namespace) -> int:
     quiet_libraries()
     from p2pdiloco_daemon.export.generate import Sampler  # imported late: torch takes seconds
 
-    sampler = Sampler(arguments.directory, arguments.tokens, arguments.seed, arguments.temperature)
+    sampler = Sampler(
+        arguments.directory,
+        arguments.tokens,
+        arguments.seed,
+        arguments.temperature,
+        arguments.device,
+    )
     if arguments.raw or not sampler.chats:
         if arguments.system:
             raise UserError("--system is for a chat, and this only continues text; leave it out")

@@ -2,9 +2,12 @@
 
 import logging
 from collections.abc import Sequence
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
 import torch
+from huggingface_hub import snapshot_download
 from jinja2 import TemplateError
 from safetensors import SafetensorError
 from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrainedModel
@@ -14,16 +17,24 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import SYSTEM_FILE
 from p2pdiloco.export.modelfile import end_tokens_of
 from p2pdiloco.models import earlier
-from p2pdiloco.models.accelerators import activate, float_type
-from p2pdiloco.models.checkpoint import auto_class
+from p2pdiloco.models.accelerators import activate, float_type, traits_of
+from p2pdiloco.models.adapters import linear_layers
+from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.fit import EXPERT_BYTES_PER_PARAMETER, NF4_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.frozen_ends import LAYER_TABLE
+from p2pdiloco.models.frozen_experts import adapt_by_tokens, num_packable_values
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.skeleton import meta_model
-from p2pdiloco_daemon.preflight.room import NoRoom, find_room
+from p2pdiloco_daemon.learner.device import choose_device
+from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room
 
 logger = logging.getLogger(__name__)
+
+_PRECISIONS: tuple[Precision, ...] = ("float32", "bf16", "4bit")
+_MODEL_FILES = ["config.json", "generation_config.json", "model*.safetensors*"]
 
 _SEED_STEP = 0x9E3779B97F4A7C15
 """From one text's seed to the next one's; large, so that seeds 0 and 1 share none."""
@@ -34,14 +45,19 @@ class Sampler:
     model's own settings for generation, only the end tokens are used."""
 
     def __init__(
-        self, directory: Path, num_tokens: int, seed: int, temperature: float = 0.8
+        self,
+        directory: Path,
+        num_tokens: int,
+        seed: int,
+        temperature: float = 0.8,
+        device: str = "auto",
     ) -> None:
         if not any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):
             raise UserError(
                 f"{directory} is no exported model: it has no config.json; export it first"
             )
         try:
-            self._model = _load(directory)
+            self._model = _load(directory, device)
             has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
             own = GenerationConfig.from_pretrained(directory) if has_own else None
         except (OSError, ValueError, KeyError, RuntimeError, SafetensorError) as error:
@@ -118,37 +134,66 @@ class Sampler:
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
 
-def _load(directory: Path) -> PreTrainedModel:
+def _load(directory: Path, device: str) -> PreTrainedModel:
     """Loads a whole model, or an adapter on its base."""
     source, revision = str(directory), None
     if is_adapter := (directory / earlier.ADAPTER_CONFIG).exists():
         source = earlier.base_of(earlier.adapter_folder(source))
         revision = earlier.adapter_config(directory).get("revision")
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    model = load_model(
-        auto_class(config), source, revision=revision, use_safetensors=True, **_placement(config)
-    )
+    room = _room_for(config, device)
+    if room and room.precision == "4bit":
+        if revision and not Path(source).is_dir():
+            source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
+        model = load_checkpoint(source, "4bit", room.device)
+    else:
+        placement: dict[str, object] = {"device_map": room.device} if room else {}
+        if room and room.precision != _stored_precision(config):
+            placement["dtype"] = torch.bfloat16
+        model = load_model(
+            auto_class(config), source, revision=revision, use_safetensors=True, **placement
+        )
     if is_adapter:
         from p2pdiloco.models.earlier_weights import with_adapter  # peft takes a second
 
         with_adapter(model, directory)
+        adapt_by_tokens(model)
     return model
 
 
-def _placement(config: PretrainedConfig) -> dict[str, object]:
-    """Chooses device and dtype. Without room the weights stay mapped from their files, which the
-    system pages in and out."""
-    precisions: list[Precision] = (
-        ["bf16"] if getattr(config.dtype, "itemsize", 4) < 4 else ["float32", "bf16"]
-    )
-    size = meta_model(config).num_parameters()
+def _stored_precision(config: PretrainedConfig) -> Precision:
+    if is_4bit(config):
+        return "4bit"
+    return "bf16" if getattr(config.dtype, "itemsize", 4) < 4 else "float32"
+
+
+def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
+    """Chooses device and precision in a learner's order. Without room the weights stay mapped from
+    their files, which the system pages in and out."""
+    stored, device = _stored_precision(config), choose_device(wanted)
+    fewer = _PRECISIONS[_PRECISIONS.index(stored) + 1 : 3 if find_spec("bitsandbytes") else 2]
     try:
-        room = find_room(precisions, lambda room: size * float_type(room.precision).itemsize)
+        room = find_room([stored, *fewer], partial(weight_bytes, config), device)
     except NoRoom as error:
         logger.warning("warning: this will be slow, since the model %s", error)
-        return {}
+        return None
     activate(room.device, is_exact=True)
-    if room.precision == precisions[0]:
-        return {"device_map": room.device}
-    logger.warning("warning: the model is rounded to bf16, to fit the memory of %s", room.device)
-    return {"device_map": room.device, "dtype": torch.bfloat16}
+    if room.device != device:
+        logger.warning("warning: this runs on the CPU, since %s lacks the free memory", device)
+    if room.precision != stored:
+        words = "warning: the model is rounded to %s, to fit the memory of %s"
+        logger.warning(words, room.precision, room.device)
+    return room
+
+
+def weight_bytes(config: PretrainedConfig, room: Room) -> int:
+    """What a model's weights take of the room's device."""
+    model = meta_model(config).requires_grad_(False)
+    if room.precision != "4bit":
+        return int(model.num_parameters() * float_type(room.precision).itemsize)
+    linear = sum(each.get_parameter("weight").numel() for each in linear_layers(model).values())
+    experts = 0 if is_4bit(config) else num_packable_values(model)
+    others = model.num_parameters() - linear - experts
+    if not traits_of(room.device).shares_host_memory:
+        others -= sum(w.numel() for name, w in model.named_parameters() if LAYER_TABLE in name)
+    return int(linear * NF4_BYTES_PER_PARAMETER + experts * EXPERT_BYTES_PER_PARAMETER + 2 * others)

@@ -37,11 +37,13 @@ class NoRoom(UserError):
     """Its text states the memory that is needed and free."""
 
 
-def find_room(precisions: Sequence[Precision], needed_bytes: Callable[[Room], int]) -> Room:
+def find_room(
+    precisions: Sequence[Precision], needed_bytes: Callable[[Room], int], wanted: str = "auto"
+) -> Room:
     """Returns the first precision that fits the GPU, or else the host. Raises NoRoom. 4 bits are a
     fallback on a GPU only: a CPU would take many minutes to quantize."""
     lacks = {}
-    for device in dict.fromkeys((choose_device("auto"), "cpu")):
+    for device in dict.fromkeys((choose_device(wanted), "cpu")):
         try:
             free = free_memory_bytes(device)
         except RuntimeError:  # a learner has left the card no room even for a context
