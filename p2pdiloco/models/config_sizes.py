@@ -23,8 +23,6 @@ class ConfigSizes:
     """Whether the model's code multiplies by a linear layer's weight itself, as Mamba's does."""
     num_table_values: int = 0
     """The size of an embedding with a vector for each token and layer."""
-    is_never_fused: bool = False
-    """Whether attention keeps its weights on any device; for runs whose passes are not measured."""
 
     @property
     def num_end_values(self) -> int:
@@ -56,5 +54,4 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         has_own_head=(table | sizes).get("tie_word_embeddings") is False,
         reads_weights=sizes.get("model_type") in ("mamba", "falcon_mamba", "jamba", "zamba"),
         num_table_values=size("num_hidden_layers") * table_values,
-        is_never_fused=sizes.get("model_type") in ("gemma2", "gpt_oss"),
     )

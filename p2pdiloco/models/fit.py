@@ -416,7 +416,7 @@ def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches
     num_pairs = fit.micro_batch_size * length**2
     num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
-    if sizes.is_never_fused or product not in traits.fuses_attention:
+    if product not in traits.fuses_attention:
         return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
     packs = spec.traits.marks_answers
     return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0

@@ -5,7 +5,7 @@ takes one layer of every kind forward and backward, which shows the peak both wi
 checkpointing and without. The loss is left to `fit`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +20,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from p2pdiloco.models.dry_run import DryRun, mapped, tensors_in, untouched_like
 from p2pdiloco.models.experts import mixture_names
+from p2pdiloco.models.fit import HALF_BASE_SHARE, LOGIT_COPIES
 from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent
 from p2pdiloco.spec.genesis import Cost, PassMemory
 
@@ -54,6 +55,19 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
             PassMemory(is_half=is_half, is_fused=is_fused, padding_tokens=padding, **costs)
         )
     return tuple(found)
+
+
+def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) -> dict[str, int]:
+    """Returns the keys of a `Footprint` with which any release plans enough for these passes."""
+
+    def covering(cost: Callable[[PassMemory], Cost]) -> int:
+        rows = (cost(p).of(length, length) / (HALF_BASE_SHARE if p.is_half else 1) for p in passes)
+        return max(1, round(max(rows) / length)) + 4 * LOGIT_COPIES * num_logits
+
+    return {
+        "activation_bytes_per_token": covering(lambda each: each.peak),
+        "checkpointed_bytes_per_token": covering(lambda each: each.checkpointed_peak),
+    }
 
 
 def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
@@ -124,6 +138,7 @@ class _Probe:
             model(**batch, use_cache=False)
             raise ValueError("the model does not call its head")
         kept += at_head
+        peak, checkpointed_peak = max(peak, kept), max(checkpointed_peak, at_head)
         if not model.supports_gradient_checkpointing:
             at_head, checkpointed_peak = kept, peak
         elif torch.is_autocast_enabled("cpu"):  # it keeps its copies until the forward pass ends

@@ -10,8 +10,9 @@ from transformers import PreTrainedModel
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.learn.packing import objection_to_packing
+from p2pdiloco.models.devices import AMPERE
 from p2pdiloco.models.experts import balancing_coefficient
-from p2pdiloco.models.fit import Device, Preferences, plan_fit
+from p2pdiloco.models.fit import Device, Fit, Preferences, learner_bytes, plan_fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -66,3 +67,12 @@ def test_an_older_run_or_a_config_that_asks_keeps_the_balancing_loss_with_a_warn
     assert balancing_coefficient(task.model()) == 0.9 and "0.9 times the routers'" in warnings
     for key in (b'"passes"', b'"num_expert_parameters"'):  # older nodes would refuse them
         assert (key in canonical_bytes(task.spec)) == (defaults == DEFAULTS)
+
+
+@pytest.mark.exhaustive
+def test_a_run_that_older_nodes_may_join_plans_chunks_like_a_new_one(tmp_path: Path) -> None:
+    model, fit = FAMILIES["granitemoehybrid"].model(), Fit("float32", 1, True)
+    old, new = (start(model, tmp_path / each, each)[0].spec for each in ("0.4", DEFAULTS))
+    assert learner_bytes(old, fit, AMPERE) == pytest.approx(
+        learner_bytes(new, fit, AMPERE), rel=0.2
+    )

@@ -20,13 +20,14 @@ from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
+from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_checkpoint, loading
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.frozen_experts import num_packable_values
-from p2pdiloco.models.pass_memory import measure_passes
+from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
@@ -94,8 +95,8 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
-    if draft.with_genesis(genesis).features.measures_passes:
-        footprint = _with_passes(footprint, inputs, model, task)
+    is_new = draft.with_genesis(genesis).features.measures_passes
+    footprint = _measured(footprint, inputs, model, task, is_new)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     if draft.rl:
         end_tokens = end_tokens_of(inputs.tokenizer, model.generation_config)
@@ -104,13 +105,17 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     return Built(spec, kind, model.config, original, data)
 
 
-def _with_passes(
-    footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName
+def _measured(
+    footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName, is_new: bool
 ) -> Footprint:
-    """Adds what older nodes would refuse. The passes of rl are trees, and keep their estimate."""
-    experts = 0 if footprint.base_is_4bit else num_packable_values(model)
-    footprint = footprint.model_copy(update={"num_expert_parameters": experts})
-    if inputs.draft.rl:
+    """Adds experts and passes. Older nodes would refuse those keys, and the passes of rl are trees.
+    Such runs get better bytes per token instead, where a short probe misleads."""
+    if is_new and not footprint.base_is_4bit:
+        experts = num_packable_values(model)
+        footprint = footprint.model_copy(update={"num_expert_parameters": experts})
+    has_passes = is_new and not inputs.draft.rl
+    is_unfused = model.config.get_text_config()._attn_implementation == "eager"
+    if not (has_passes or is_unfused or probes.is_recurrent(model)):
         return footprint
     traits = task_traits(task)
     length = min(
@@ -123,7 +128,12 @@ def _with_passes(
             f"the memory of a step is a rough estimate; measuring it failed: {one_line(error)}"
         )
         return footprint
-    return footprint.model_copy(update={"passes": passes})
+    if has_passes:
+        return footprint.model_copy(update={"passes": passes})
+    may_be_half = model.num_parameters() >= BF16_MIN_PARAMETERS
+    usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
+    num_logits = 0 if inputs.draft.rl else probes.num_embeddings(model)
+    return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
 
 
 def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
