@@ -61,6 +61,8 @@ def choose_columns(
         keys = {} if "preferred_output" in counts else {"messages_column": chats[0].name}
         return ColumnChoice(keys, len(chats) == 1 or not keys, examples)
     keys, is_clear = _reading(left, main, len(columns))
+    if not is_clear and not any(each.is_answer or each.is_named_prompt for each in left):
+        keys = dict(zip(keys, sorted(keys.values(), key=list(counts).index), strict=True))
     lacks_header = any(each.has_its_name for each in left) and left[0].name.count("_") > 1
     return ColumnChoice(keys, is_clear and not lacks_header, examples, lacks_header)
 

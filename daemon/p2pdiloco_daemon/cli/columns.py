@@ -136,7 +136,9 @@ def _asked(choice: ColumnChoice, keys: Mapping[str, Any]) -> dict[str, Any]:
     likely = ", ".join(_names(keys.get("prompt_column") or next(iter(keys.values()))))
     inputs = ask("Which is the input? Put commas between several.", likely, known, len(known))
     rest = {word: name for word, name in known.items() if name not in inputs} | {"none": ""}
-    likely = rest.get(keys.get("completion_column", ""), "none")
+    likely = next(
+        (n for value in reversed([*keys.values()]) for n in _names(value) if n in rest), "none"
+    )
     [answer] = ask('Which is the answer? "none" learns the input as plain text.', likely, rest, 1)
     if not answer:
         return {"text_column": inputs[0]}

@@ -143,7 +143,7 @@ def test_a_corpus_with_metadata_stays_plain_text(table: Table) -> None:
 @pytest.mark.parametrize(
     "table",
     [
-        {"english": TEXTS, "german": OTHERS},
+        {"english": TEXTS, "german": [text * 2 for text in OTHERS]},
         {"text": TEXTS, "category": CLASSES, "priority": ["high", "low"] * 20},
         {"premise": TEXTS, "hypothesis": OTHERS, "label": BITS},
         {"text": TEXTS, "language": CLASSES},
@@ -164,7 +164,7 @@ def test_in_doubt_train_stops_with_flags_that_work_and_new_warns(
 
 def test_at_a_terminal_train_asks_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(columns, "_has_keyboard", lambda: True)
-    monkeypatch.setattr("sys.stdin", io.StringIO("9\n2\n2\nEnglish\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("9\nGerman\n2\n\n"))
     for _ in range(2):
         assert taught({"english": TEXTS, "german": OTHERS})[0] == [OTHERS[0], TEXTS[0]]
 
