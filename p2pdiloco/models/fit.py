@@ -228,7 +228,11 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     # Tables per layer never reach the device; the embedding leaves it once the base is loaded.
     on_host = host_embedding_bytes(spec, fit.precision, traits)
     tables = min(on_host, 2 * config_sizes(spec).num_table_values)
-    return state + max(-tables, passes - on_host)
+    loading = state - tables
+    if fit.precision == "4bit":  # a layer's experts arrive in 16 bits, before the adapter is made
+        arriving = 2 * spec.footprint.num_expert_parameters // max(1, config_sizes(spec).num_layers)
+        loading = max(loading, frozen_bytes(spec, "4bit", traits) - tables + arriving)
+    return max(loading, state + passes - on_host)
 
 
 def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
