@@ -56,6 +56,8 @@ class DryRun(TorchDispatchMode):
             resizes = not all(map(Tensor.numel, tensors_in(written)))
             if is_small or resizes or not written or torch.Tag.inplace_view in func.tags:
                 return func(*args, **kwargs)
+            if _are_small(outputs := tensors_in(written)) and not func._opname.endswith("_"):
+                torch._foreach_zero_(outputs)  # they may be indices
             results = tuple(written[: len(func._schema.returns)])
             return results[0] if len(results) == 1 else results or None
         if func._opname == "_unsafe_view" or (is_small and _stays_small(func, inputs)):
