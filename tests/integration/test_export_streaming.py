@@ -154,7 +154,8 @@ def test_train_has_its_model_if_only_the_score_was_killed(
 ) -> None:
     killed = ["sh", "-c", 'touch "$0"; kill -KILL $$', str(tmp_path / left)]
     monkeypatch.setattr(train_export, "cli_command", lambda *_: killed)
-    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: ([str(tmp_path)], ""))
+    model = train_export._Model(tmp_path, tmp_path, 1)
+    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
     final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
     asyncio.run(final.write())
     assert final.exit_code == code
@@ -181,7 +182,8 @@ def test_train_exports_without_a_score_after_its_scorer_has_failed(
         return 0 if "--no-evaluate" in command else 1
 
     monkeypatch.setattr(train_export, "_call", call)
-    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: ([str(tmp_path)], ""))
+    model = train_export._Model(tmp_path, tmp_path, 1)
+    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
     final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
     asyncio.run(final.write(may_score=False))
     assert final.exit_code == 0
