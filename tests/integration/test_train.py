@@ -149,7 +149,7 @@ def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
 def test_a_run_that_overfits_stops_early_and_exports_its_best_model(tmp_path: Path) -> None:
     """The held-out answers contradict the trained ones, so their loss rises."""
     more = ["--eval-data", str(tmp_path / "other.jsonl"), "--adapter", "none", "--lr", "1e-4"]
-    words = command(tmp_path, *more, "--end-tokens", "20k", "--patience", "1")
+    words = command(tmp_path, *more, "--end-tokens", "80k", "--patience", "1")
     for name, answer in {"chats": "yes", "other": "zqxj"}.items():
         rows = (json.dumps({"question": f"{name} {n}?", "answer": answer}) for n in range(20))
         (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
