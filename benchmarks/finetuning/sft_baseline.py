@@ -26,7 +26,7 @@ def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows:
     of 1,024 tokens, float32 weights, bf16 autocast and gradient checkpointing."""
     examples = _stream(spec, first, node_key).next_batch(PACKED_EXAMPLES)
     options = {"max_steps": steps, "per_device_train_batch_size": rows}
-    return _trainer(spec, first, examples, packing=True, **options)
+    return _trainer(spec, first, examples, torch.float32, packing=True, **options)
 
 
 def epoch_trainer(spec: RunSpec, first: Path, rate: float, batch_size: int) -> SFTTrainer:
@@ -60,7 +60,7 @@ def _trainer(
     spec: RunSpec,
     first: Path,
     examples: Iterable[Example],
-    dtype: torch.dtype = torch.float32,
+    dtype: torch.dtype,
     **options: object,
 ) -> SFTTrainer:
     assert spec.adapter
