@@ -55,6 +55,8 @@ class Features:
     """The footprint has the costs of passes, and counts experts that go into 4 bits."""
     balances_on_request: bool
     """A pretrained mixture has a balancing loss only if its config asks for the routers' logits."""
+    outlasts_outages: bool
+    """Nobody merges alone while the only other member is silent for a few seconds."""
     always_fills_links: bool
     """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
     exports_best: bool
@@ -86,6 +88,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         speeds_may_rise=protocol >= 9,
         measures_passes=protocol >= 9,
         balances_on_request=protocol >= 9,
+        outlasts_outages=protocol >= 9,
         always_fills_links=plans_rounds and since("0.5"),
         exports_best=since("0.5") or protocol >= 9,
     )

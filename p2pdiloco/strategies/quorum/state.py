@@ -94,9 +94,11 @@ class QuorumState(CoreState):
     def trust(self) -> OpenTrust:
         return trust_of(self, self.speeds)
 
-    def merge_partners(self) -> list[tuple[str, Heartbeat]]:
-        """Returns the invites and heartbeats of the other nodes that we could merge with."""
-        heard = ((self.invite_of(m.peer), m.peer, h) for m, h in self.membership.ready(self.now))
+    def merge_partners(self, ago_s: float = 0.0) -> list[tuple[str, Heartbeat]]:
+        """Returns the invites and heartbeats of the other nodes that we could merge with, including
+        those that have timed out in the last `ago_s` seconds."""
+        ready = self.membership.ready(self.now - ago_s)
+        heard = ((self.invite_of(m.peer), m.peer, h) for m, h in ready)
         return [
             (invite, heartbeat)
             for invite, peer, heartbeat in heard

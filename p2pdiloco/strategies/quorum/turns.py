@@ -8,6 +8,9 @@ TURNS_SEEN = 16
 """A member that made more than half of so many merges leads only where we elect it too."""
 PATIENCE_MAX_S = 600.0
 """The longest wait for a second member, which is that for one who is checking our lone work."""
+OUTAGE_S = 10.0
+"""A second member is awaited for this long after its timeout. A gap of a few seconds is common at
+home, and a lone merge would cost the member several held-out scores."""
 
 
 def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
@@ -31,7 +34,8 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):
         return False
     own = node.invite_of(node.me)
-    others = [h for invite, h in node.merge_partners() if invite != own] or _joining(node)
+    outage_s = OUTAGE_S if node.config.features.outlasts_outages else 0.0
+    others = [h for invite, h in node.merge_partners(outage_s) if invite != own] or _joining(node)
     if not others:
         return False
     if register.first_try[0] != register.version:

@@ -64,6 +64,21 @@ def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rule
     trains_the_run(world, within_s=260)
 
 
+@pytest.mark.parametrize(("outage_s", "merges_alone"), [(6, False), (10, False), (25, True)])
+def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool) -> None:
+    world, own, friend = evening(steps_s=(0.5, 0.5))
+    chains = [register.chain for register in own.node.state.registers]
+    before = {record for chain in chains for record in chain.records}
+    world.network.split([[own.name, GENESIS_DONOR], [friend.name]])
+    world.run(world.now + outage_s)
+    world.network.heal()
+    world.run(world.now + 20)
+    registers = [*own.node.state.registers, *friend.node.state.registers]
+    made = {record for each in registers for record in each.chain.records} - before
+    assert any(record.witnesses for record in made)
+    assert any(not record.witnesses for record in made) == merges_alone
+
+
 def test_it_waits_for_little_more_than_ten_minutes() -> None:
     world, own, friend = evening(run_s=2000.0)
     world.leave(own)
