@@ -48,7 +48,8 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path) -> Iterator[Scene]:
+def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", float("inf"))  # or a busy machine adds messages
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.setblocking(False)
