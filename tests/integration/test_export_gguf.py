@@ -24,6 +24,7 @@ from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
 from p2pdiloco_daemon.preflight.report import GgufFacts
 from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
+from p2pdiloco_daemon.system import gguf_converter
 
 
 def member_of(root: Path) -> Member:
@@ -60,6 +61,15 @@ def test_the_file_has_the_model_its_settings_and_its_template(
     assert modelfile.startswith(f"FROM ./{name}\nTEMPLATE ")
     assert 'stop "<eos>"\nPARAMETER stop "<end>"\nPARAMETER top_k 7\n' in modelfile
     assert main(["sample", str(out)]) == 2 and "has a GGUF file" in capsys.readouterr().err
+
+
+def test_sample_names_what_it_cannot_load(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "a.gguf").touch()
+    (tmp_path / "config.json").write_text('{"model_type": "llama", "hidden_size": "64"}')
+    for path, words in ((tmp_path / "a.gguf", "is a GGUF file"), (tmp_path, "hidden_size")):
+        assert main(["sample", str(path)]) == 2 and words in capsys.readouterr().err
 
 
 @pytest.fixture
@@ -103,6 +113,18 @@ def test_ollama_is_asked_for_before_anything_is_written(
     for name, words in (("a", "not on the PATH"), ("my model", "takes a name"), ("-h", "a name")):
         assert main(["export", str(out), f"--from={member.directory}", f"--ollama={name}"]) == 2
         assert words in capsys.readouterr().err and not out.exists()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("bare_machine")
+def test_a_full_disk_is_not_blamed_on_the_converter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_checkpoint(tmp_path / "base")
+    (tmp_path / gguf_converter.SCRIPT).write_text("raise OSError('8 requested and 0 written')")
+    monkeypatch.setattr(gguf_converter, "free_disk_bytes", lambda _: 0)
+    with pytest.raises(OSError, match="No space left"):
+        gguf_converter.convert(tmp_path / "base", tmp_path / "a.gguf")
 
 
 needs_converter = pytest.mark.skipif(

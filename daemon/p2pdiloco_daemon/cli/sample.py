@@ -63,10 +63,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     if arguments.image or classifies_images(arguments.directory):
         return _classify(arguments)
-    if any(arguments.directory.glob("*.gguf")) and not any(arguments.directory.glob("*.json")):
+    path = arguments.directory
+    is_gguf = path.suffix == ".gguf" and path.is_file()
+    if is_gguf or (any(path.glob("*.gguf")) and not any(path.glob("*.json"))):
         raise UserError(
-            f"{arguments.directory} has a GGUF file, which llama.cpp and Ollama run; for `sample`, "
-            "export without --gguf"
+            f"{path} {'is' if is_gguf else 'has'} a GGUF file, which llama.cpp and Ollama run; "
+            "for `sample`, export without --gguf"
         )
     quiet_libraries()
     from p2pdiloco_daemon.export.generate import Sampler  # imported late: torch takes seconds

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 from huggingface_hub import snapshot_download
+from huggingface_hub.errors import StrictDataclassError
 from jinja2 import TemplateError
 from safetensors import SafetensorError
 from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrainedModel
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 _PRECISIONS: tuple[Precision, ...] = ("float32", "bf16", "4bit")
 _MODEL_FILES = ["config.json", "generation_config.json", "model*.safetensors*"]
+_LOAD_ERRORS = OSError, ValueError, KeyError, RuntimeError, SafetensorError, StrictDataclassError
 
 _SEED_STEP = 0x9E3779B97F4A7C15
 """From one text's seed to the next one's; large, so that seeds 0 and 1 share none."""
@@ -60,7 +62,7 @@ class Sampler:
             self._model = _load(directory, device)
             has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
             own = GenerationConfig.from_pretrained(directory) if has_own else None
-        except (OSError, ValueError, KeyError, RuntimeError, SafetensorError) as error:
+        except _LOAD_ERRORS as error:
             advice = "export it again"
             if (directory / "adapter_config.json").exists():
                 advice = "an adapter needs the base that it names; export without --adapter"

@@ -36,6 +36,8 @@ def try_gguf(task: Task) -> GgufFacts:
             _try_converter(task)
     except UserError as error:
         problem = str(error)
+    except OSError as error:
+        problem = f"--gguf could not be tried: {one_line(error)}"
     except (LookupError, TypeError, ValueError) as error:  # the run can be trained all the same
         problem = f"--gguf cannot read this model's settings: {one_line(error)}"
     return GgufFacts(uses_converter=bool(why), problem=problem)

@@ -4,6 +4,7 @@ Its makers publish it only as source, and we download no code, so the user fetch
 """
 
 import asyncio
+import errno
 import os
 import runpy
 import shlex
@@ -18,6 +19,7 @@ from platformdirs import user_cache_path
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError, install_command
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -31,6 +33,9 @@ REPOSITORY = "https://github.com/ggml-org/llama.cpp"
 
 START_S, BYTES_PER_S_MIN = 600.0, 2e6
 """A program that takes longer over a model's files hangs."""
+
+FREE_BYTES_MIN = 1 << 20
+"""A disk with less is full. numpy, which writes the tensors, does not say so."""
 
 
 class _Request(BaseModel, frozen=True):
@@ -56,7 +61,7 @@ def require_tools(why_converter: str | None = None) -> None:
 
 
 def convert(source: Path, file: Path, *options: str) -> None:
-    """Writes `file` from the checkpoint in `source`. Blocks, and raises UserError."""
+    """Writes `file` from the checkpoint in `source`. Blocks. Raises UserError or OSError."""
     script = _find_script()
     assert script, "`require_tools` comes first"
     request = _Request(
@@ -65,6 +70,8 @@ def convert(source: Path, file: Path, *options: str) -> None:
     try:
         asyncio.run(call_in_child(_CONVERT, request, Timeouts(total_s=time_limit_s(source))))
     except ChildFailed as error:
+        if free_disk_bytes(file) < FREE_BYTES_MIN:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
         raise UserError(
             f"llama.cpp's {script} fails on this model ({error}); a newer one may know it"
         ) from error
