@@ -41,7 +41,8 @@ def run_of(base: Path, length: int) -> RunSpec:
     data = DataSpec(source="files", paths=("chats.jsonl",))
     draft = with_defaults(fine_tuning("run", str(base), data, AdapterSpec(), length))
     assert draft.adapter
-    add_adapter(model := load_skeleton(str(base), print), draft.adapter, draft.seed)
+    model = load_skeleton(str(base), print)
+    add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
     measured = {
         "passes": measure_passes(model, length, packs=True),
         "num_expert_parameters": num_packable_values(model),
@@ -60,7 +61,7 @@ def run_of(base: Path, length: int) -> RunSpec:
 def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVICE) -> InnerLoop:
     assert spec.adapter
     model = load_checkpoint(str(spec.model.checkpoint), fit.precision, device)
-    add_adapter(model, spec.adapter, spec.seed)
+    add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
     balance_on_request(model)
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     return InnerLoop(model, Chats(lengths), spec.inner, fragments, device, fit=fit)

@@ -46,6 +46,8 @@ def add_adapter(
     seed: int,
     head: Sequence[str] = (),
     trained: Collection[str] = (),
+    *,
+    has_one_rank: bool = False,
 ) -> "PeftModel":
     """Adapts `model` in place, with float32 matrices. The result saves or merges the adapter.
     `head` names the top-level modules of a classifier, which are trained whole. `trained` names the
@@ -56,6 +58,8 @@ def add_adapter(
         targets = _named_targets(model, spec, head)
     else:
         targets = _Targets(_layers_below(model, head)) if head else _defaults(model, spec, trained)
+    if is_spelt_out := has_one_rank and bool(targets.stacks):
+        targets = _spelt_out(model, targets)
     if not head and adapts_an_end(model, spec):
         untie(model)  # merging an adapter into one of two tied tensors would change both
     config = LoraConfig(
@@ -82,7 +86,7 @@ def add_adapter(
     # on loading would take a short one for a layer of a tower, or for experts.
     saved = adapted.active_peft_config
     saved.exclude_modules = _pattern([*targets.excluded, *dropped_towers(model)])
-    if not (head or spec.targets or isinstance(targets.modules, str)):
+    if is_spelt_out or not (head or spec.targets or isinstance(targets.modules, str)):
         saved.target_modules = set(targets.modules)
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)
@@ -183,6 +187,15 @@ def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str
         raise UserError("an adapter on experts cannot have dropout; remove adapter.dropout")
     modules = [t for t in spec.targets if any(_is_named(name, t) for name in layers)]
     return _Targets(modules, stacks=chosen)
+
+
+def _spelt_out(model: PreTrainedModel, targets: _Targets) -> _Targets:
+    """Names each layer in full. peft reads anything else as for transformers 4: it doubles the
+    rank of fused experts, and counts their router as a linear layer."""
+    layers = [name for name in linear_layers(model) if name not in targets.excluded]
+    if not isinstance(wanted := targets.modules, str):
+        layers = [n for n in layers + ends_of(model) if any(_is_named(n, t) for t in wanted)]
+    return _Targets(layers, stacks=targets.stacks)
 
 
 @torch.no_grad()

@@ -102,7 +102,13 @@ def rebuild_model(
     genesis, adapter = spec.genesis, None
     if spec.adapter:
         model = base or load_checkpoint(str(files.base), precision, device, genesis=genesis)
-        adapter = add_adapter(model, spec.adapter, spec.seed, trained=genesis.tensor_names)
+        adapter = add_adapter(
+            model,
+            spec.adapter,
+            spec.seed,
+            trained=genesis.tensor_names,
+            has_one_rank=spec.features.has_one_rank,
+        )
     elif genesis.config:
         model = build_as_checkpoint(genesis.config, spec.seed, genesis.tensor_names).to(device)
     else:

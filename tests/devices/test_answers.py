@@ -29,6 +29,7 @@ def test_a_small_card_answers_in_4_bits(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     table = SIZES | FAMILIES[kind].settings | {"model_type": kind, "initializer_range": 0.2}
+    table["vocab_size"] = 257  # a token beyond the tokenizer would give no text
     run = sample_runs.build(partial(sample_runs.chat, config=table), tmp_path)
     task, weights = run.task(), [each + 0.02 for each in run.first_weights()]
     for name in ("merged", "adapter"):

@@ -84,7 +84,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     _require_room_for_tokens(inputs, model)
     inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
     if draft.adapter:
-        add_adapter(model, draft.adapter, draft.seed)
+        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
         inputs.load_start(model)
     config = presets.config_table(model) if draft.model.checkpoint else None
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})

@@ -59,7 +59,8 @@ def survey(request: SurveyRequest) -> Survey:
         notes.append(f"data.sequence_length is {length:,} tokens, {outcome}")
     targets: tuple[str, ...] = ()
     if draft.adapter and (untrained := _untrained(inputs, config, judge.key_tokens())):
-        add_adapter(model := meta_model(config), draft.adapter, draft.seed)
+        model = meta_model(config)
+        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
         if not trains_head(model) and "adapter.targets" not in request.fixed:
             targets = targets_with_head(model)
             targets = (*draft.adapter.targets, targets[-1]) if draft.adapter.targets else targets

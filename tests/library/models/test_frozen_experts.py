@@ -5,14 +5,17 @@ from pathlib import Path
 
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file, save_file
 from transformers import PreTrainedModel
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.errors import UserError
+from p2pdiloco.features import features_of
 from p2pdiloco.models import frozen_experts
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.earlier import as_lora
 from p2pdiloco.models.experts import expert_modules, stack_names
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.models.skeleton import load_skeleton
@@ -62,6 +65,20 @@ def test_outputs_and_gradients_are_those_of_peft(
     assert sizes[0] == sizes[1] * (8 if precision == "4bit" else 1)
     torch.testing.assert_close(first_layer_results(ours), first_layer_results(plain))
     assert parameter_shapes(ours) == parameter_shapes(plain)
+
+
+def test_a_new_adapter_has_one_rank_which_peft_and_a_later_run_keep(tmp_path: Path) -> None:
+    def mixture() -> PreTrainedModel:  # deep enough for peft to shorten the names
+        return FAMILIES["qwen3_moe"].model(num_hidden_layers=6, mlp_only_layers=[0])
+
+    for rules, ranks in (("0.4", {3, 6}), ("0.5", {3})):
+        model, has_one_rank = mixture(), features_of(rules=rules).has_one_rank
+        adapter = add_adapter(model, AdapterSpec(rank=3), 0, has_one_rank=has_one_rank)
+        assert {each.r["default"] for each in model.modules() if hasattr(each, "r")} == ranks
+    adapter.save_pretrained(tmp_path)
+    PeftModel.from_pretrained(loaded := mixture(), tmp_path, is_trainable=True)
+    add_adapter(later := mixture(), as_lora(tmp_path), 0, has_one_rank=True)
+    assert parameter_shapes(model) == parameter_shapes(loaded) == parameter_shapes(later)
 
 
 def test_experts_that_come_packed_one_by_one_are_refused_by_name(tmp_path: Path) -> None:
