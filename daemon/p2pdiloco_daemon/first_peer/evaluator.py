@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
@@ -99,6 +99,17 @@ class Evaluator:
             earlier_model=self._earlier_model(),
             comparison_problem=self._comparison_problem,
         )
+
+    async def save_choice(self) -> None:
+        """Waits until `export` can read that an earlier model is better, since no later score
+        repairs a write that has failed."""
+        while self._earlier_model():
+            try:
+                await self._storage.disk.run(write_model, self._path, self._scores)
+                return
+            except StoreError as error:
+                logger.warning("the export waits for the scores: %s", error)
+                await asyncio.sleep(PAUSE_MIN_S)
 
     def _earlier_model(self) -> str | None:
         best, scale = self.best, self._scale

@@ -251,6 +251,7 @@ class Observer:
                     options.say("the run has ended; scoring the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
+                await evaluator.save_choice()
                 told_at_tokens = tokens = node.strategy.tokens_merged
                 how, width = node.ending.explanation, shutil.get_terminal_size().columns
                 words = farewell(options, tokens, how, evaluator.status(), width)

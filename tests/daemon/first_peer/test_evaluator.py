@@ -362,6 +362,21 @@ def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
     assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
 
 
+def test_the_choice_of_an_earlier_model_is_written_once_the_disk_works_again(run: Run) -> None:
+    run.follow([2])
+    run.node.condition = Condition.FINISHED
+    evaluator, path = run.follow([4]), best_path(run.directory).with_name("scores.json")
+    path.unlink()
+    path.mkdir()
+
+    async def end() -> None:
+        asyncio.get_running_loop().call_later(100, path.rmdir)
+        await evaluator.save_choice()
+
+    run_virtual(end())
+    assert scores.read_scores(run.directory).beaten == (0, 2)
+
+
 def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None:
     assert [run.follow([loss]).num_scores_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
 

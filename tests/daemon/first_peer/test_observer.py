@@ -25,7 +25,9 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     observer.shell, observer.why_unscored = Stub(node=node, finished=finished), why_unscored
     observer.concluded = asyncio.Event()
     observer._peer = Stub(options=replace(options_of(FOLLOWED, tmp_path), say=said.append))
-    observer._evaluator = evaluator = Stub(is_up_to_date=False, status=Evaluation)
+    observer._evaluator = evaluator = Stub(
+        save_choice=lambda: asyncio.sleep(0), is_up_to_date=False, status=Evaluation
+    )
 
     async def concludes() -> bool:
         await asyncio.sleep(5)
