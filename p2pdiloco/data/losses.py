@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pdiloco.data.columns import choose_columns
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Tally
-from p2pdiloco.data.rows import EMPTY_TEXT
+from p2pdiloco.data.rows import CLASS_NAME, EMPTY_TEXT
 from p2pdiloco.data.table_sample import sample_table
 from p2pdiloco.spec import DataSpec
 
@@ -71,7 +71,14 @@ def length_advice(report: DataReport, positions: int | None = None) -> list[str]
 def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:
     """Warns of a table with labels, of which the spec learns the column `text` by default."""
     is_named = data.prompt_column or data.messages_column or "text_column" in data.model_fields_set
-    keys = {} if is_named or not data.paths else choose_columns(sample_table(data, base)).keys
+    rows = [] if is_named or not data.paths else sample_table(data, base)
+    keys = (choice := choose_columns(rows)).keys
+    names = (name for row in rows[:1] for name in row if name not in choice.examples)
+    for name in filter(CLASS_NAME.fullmatch, names):
+        yield shown(
+            f"column {name} has few values or none, and is not learnt; if it holds formulas, open "
+            "and save the workbook, which stores their results"
+        )
     if answer := keys.get("completion_column"):
         yield shown(
             f"the model does not learn to answer with column {answer}; for that, set "

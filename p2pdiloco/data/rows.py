@@ -61,7 +61,7 @@ class Shapes:
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
-        self.system, prompt = data.system, data.prompt_column
+        self.system, self.is_labelled, prompt = data.system, data.labelled, data.prompt_column
         named = [
             (data.messages_column,),
             (*(prompt if isinstance(prompt, tuple) else [prompt]), data.completion_column),
@@ -167,7 +167,8 @@ class RowConverter:
         is_text = may_be_text and not holds_messages(cells[shape[0]])
         used = shape if is_text else (*shape, *self._extras(cells, shape))
         others = {name: value for name, value in cells.items() if name not in used}
-        marks = self._marks(others, is_classified=is_text or bool(CLASS_NAME.fullmatch(shape[-1])))
+        has_class = self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1]))
+        marks = self._marks(others, is_classified=is_text or has_class)
         is_pair = _is_pair(cells, shape)
         rivals = [name for name in _REJECTED if is_pair and not is_blank(cells.get(name))][:1]
         self._describe(cells, (*used, *rivals), marks)
@@ -187,8 +188,9 @@ class RowConverter:
         else:
             content = {name: cells[name] for name in used}
             if self._shapes.named and shape[1:]:
-                content, shape = content | _as_exchange(cells, shape), (shape[0], shape[-1])
-                content = {n: v for n, v in content.items() if n in shape or n not in CONTEXTS}
+                content = {name: cells[name] for name in used if name not in shape}
+                content |= _as_exchange(cells, shape, as_json=self._shapes.is_labelled)
+                shape = shape[0], shape[-1]
             system = self._shapes.system
             record, warnings = read_conversation(content, shape, origin, system, is_pair=is_pair)
             warnings += _unused_columns(others, record)
@@ -259,13 +261,13 @@ class RowConverter:
         self._report.note_read(f"{self._how}, {columns}", self._place)
 
 
-def _as_exchange(cells: Cells, shape: tuple[str, ...]) -> Cells:
+def _as_exchange(cells: Cells, shape: tuple[str, ...], *, as_json: bool) -> Cells:
     """Returns the first and last of the named columns. The first takes in any other inputs, each
-    after its name. A list or object, such as several labels, is written as JSON."""
+    after its name. A list or object, such as several labels, may be written `as_json`."""
 
     def plain(value: JsonValue) -> JsonValue:
         is_nested = isinstance(value, list | dict) and not holds_messages(value)
-        return json.dumps(value, ensure_ascii=False) if is_nested and value else value
+        return json.dumps(value, ensure_ascii=False) if as_json and is_nested and value else value
 
     *inputs, answer = shape
     prompt = plain(cells[inputs[0]])

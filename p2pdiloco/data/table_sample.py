@@ -11,6 +11,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Row, column_name
 from p2pdiloco.data.chat_exports import conversion_advice, exported_messages
 from p2pdiloco.data.conversations import Cells, holds_messages
+from p2pdiloco.data.decoding import check_encoding
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
@@ -25,6 +26,8 @@ FILES_MAX, ROWS_MAX, CHARACTERS_MAX = 16, 10_000, 1 << 22
 
 def sample_table(data: DataSpec, base: Path) -> list[Cells]:
     """Returns no rows for plain text, known conversations, and what cannot be read."""
+    if data.encoding is not None:
+        check_encoding(data.encoding)
     kinds = defaultdict[str, list[Source]](list)
     with suppress(UserError):
         for source in sorted(list_sources(data, base, DataReport()), key=lambda s: -s.num_bytes):

@@ -21,7 +21,7 @@ IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment"
 TEXT_KEYS = (
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
     *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens", "eval_paths"),
-    "system",
+    *("system", "labelled"),
 )
 """The keys of [data] that it does not read."""
 
@@ -64,6 +64,9 @@ class DataSpec(Section):
     Of a list of columns, each becomes a line `name: value` of the question."""
     completion_column: str | None = added(None)
     """The column of answers or labels, with prompt_column."""
+    labelled: bool = added(False)
+    """With prompt_column: lists and objects are learnt as JSON instead of skipped, and a column
+    `label` beside a column of classes does not mark rows as undesirable."""
     system: str | None = added(None)
     """The system message of every conversation that has none of its own."""
     encoding: str | None = added(None)

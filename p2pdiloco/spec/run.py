@@ -375,7 +375,8 @@ class RunSpec(Section):
             version = STEERING_PROTOCOL_VERSION
         if self.security.by_invite:
             version = INVITES_PROTOCOL_VERSION
-        if self.data.system is not None or isinstance(self.data.prompt_column, tuple):
+        data = self.data
+        if data.labelled or data.system is not None or isinstance(data.prompt_column, tuple):
             version = RULES_PROTOCOL_VERSIONS["0.5"]
         version = max(version, self.rounds_protocol_version)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}

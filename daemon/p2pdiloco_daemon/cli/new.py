@@ -271,6 +271,8 @@ def _with_columns(
             base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
         keys, notes = settled_columns(draft.data, base, keys, insists=insists)
     chosen = {f"data.{key}": value for key, value in keys.items()}
+    if "prompt_column" in keys:
+        chosen["data.labelled"] = settings.get("data.labelled", True)
     if "prompt_column" in keys and not (checkpoint or draft.data.chat_template):
         chosen["task"] = draft.task or "text"
     return with_settings(draft, chosen), notes

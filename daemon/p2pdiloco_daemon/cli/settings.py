@@ -66,6 +66,8 @@ def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
         raise UserError(f"--set {twice[0]} contradicts {_flag(twice[0])}; leave out one of them")
     settings = flags | assigned
     columns = [key for key in COLUMN_KEYS if key in settings]
+    if blank := [key for key in columns if not settings[key]]:
+        raise UserError(f"{_flag(blank[0])} needs the name of a column")
     if columns[1:] and columns[-1] in COLUMN_KEYS[2:]:
         raise UserError(f"{_flag(columns[-1])} cannot be combined with {_flag(columns[0])}")
     return settings

@@ -80,7 +80,9 @@ def _tuned_file(file: Path, arguments: argparse.Namespace) -> Path:
     replaced = set(_END_OPTIONS.values() if settings.keys() & _END_OPTIONS.values() else ())
     if columns := settings.keys() & COLUMN_KEYS:
         replaced.update(COLUMN_KEYS[2:] if columns <= set(COLUMN_KEYS[:2]) else COLUMN_KEYS)
-    wanted = with_settings(read_spec_file(file), dict.fromkeys(replaced) | settings)
+    wanted = with_settings(given := read_spec_file(file), dict.fromkeys(replaced) | settings)
+    if wanted.data.completion_column not in (None, given.data.completion_column):
+        wanted = with_settings(wanted, {"data.labelled": True} | settings)
     for path in numbered(file):
         if _is_free(path):
             break

@@ -15,6 +15,7 @@ import pytest
 from openpyxl import Workbook
 from pyarrow import parquet
 
+from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
 from p2pdiloco.errors import UserError
@@ -189,3 +190,40 @@ def test_a_table_without_a_header_is_refused() -> None:
 def test_an_existing_file_keeps_its_meaning() -> None:
     Path("t.toml").write_text('name = "t"\n[data]\npaths = ["t.csv"]\n[end]\nepochs = 3\n')
     assert taught({"text": TEXTS, "category": CLASSES}) == TEXTS
+
+
+def test_only_a_new_file_learns_lists_and_rows_with_label_0() -> None:
+    table: Table = {"q": ["a", "b", "c"], "target": ["x", "y", ["z"]], "label": [1, 0, 1]}
+    WRITERS["t.jsonl"](Path("t.jsonl"), table)
+    keys = 'paths = ["t.jsonl"]\nprompt_column = "q"\ncompletion_column = "target"'
+    Path("t.toml").write_text(f'name = "t"\n[data]\n{keys}\n[end]\nepochs = 3\n')
+    flags = "--prompt-column q --completion-column target"
+    assert taught(None, flags, "t.jsonl") == [["a", "x"]]
+    Path("t.toml").unlink()
+    assert taught(None, flags, "t.jsonl") == [["a", "x"], ["b", "y"], ["c", '["z"]']]
+
+
+@pytest.mark.parametrize("name", ["history", "system", "tools", "context"])
+def test_a_further_input_has_no_second_meaning(name: str) -> None:
+    chats = taught({"text": TEXTS, name: OTHERS, "label": CLASSES}, f"--prompt-column text {name}")
+    assert chats[0] == [f"text: {TEXTS[0]}\n{name}: {OTHERS[0]}", "lost"]
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ("--text-column ''", "needs the name"),
+        ("--prompt-column '' --completion-column ''", "needs the name"),
+        ("--set data.encoding=ansi-x", "data.encoding"),
+    ],
+)
+def test_a_wrong_option_for_a_table_is_named(options: str, cause: str) -> None:
+    with pytest.raises(UserError, match=cause):
+        taught({"text": TEXTS, "label": CLASSES}, options)
+
+
+def test_labels_in_formulas_without_results_get_a_warning() -> None:
+    write_book(Path("t.xlsx"), a=grid({"text": TEXTS, "label": ["=A1"] * 40}))
+    assert taught(None, name="t.xlsx") == TEXTS
+    [warning] = unlearnt_labels(read_spec_file(Path("t.toml")).data, Path())
+    assert "column label" in warning and "formulas" in warning
