@@ -224,6 +224,8 @@ def described_draft(
         )
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
     settings = settings_in(arguments)
+    if settings.get("task") in DATA_TASKS:  # it chooses the rate and the model too
+        arguments.task = settings["task"]
     if arguments.model and any(key.startswith("adapter.") for key in settings):
         arguments.adapter = arguments.adapter or "lora"
     start = find_start(arguments)

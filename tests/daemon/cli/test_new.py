@@ -227,6 +227,15 @@ def test_every_key_of_the_spec_is_in_the_draft() -> None:
         assert set(section.model_fields) <= keys
 
 
+def test_a_task_has_its_rate_however_it_is_named(tmp_path: Path) -> None:
+    rates = []
+    for number, option in enumerate(["--task=chat", "--task=dpo", "--set=task=dpo"]):
+        path, run = tmp_path / f"{number}.toml", ["--model=some/model", "--data=some/dataset"]
+        assert main(["new", str(path), *run, "--adapter=lora", option]) == 0
+        rates.append(parse_spec(path.read_text(), path.name).inner.learning_rate)
+    assert rates[0] > rates[1] == rates[2]
+
+
 @pytest.mark.parametrize("prefix", ["", "https://huggingface.co/"])
 def test_it_writes_settings_that_suit_a_pretrained_model(tmp_path: Path, prefix: str) -> None:
     options = ["--model", f"{prefix}some/model-0.5B", "--data", "some/dataset"]
