@@ -157,6 +157,8 @@ class Ending:
         if not all(map(node.shares_machine, agreeing)):
             node.end.confirmed = node.end.agreed
         self.awaited = []
+        if node.config.is_observer:  # one that has no learner to check our model waits for the seal
+            witnesses = [h for h in witnesses if h.ready or h.is_drained or not h.is_checking]
         behind = len(witnesses) - len(agreeing) + (0 if node.end.sealed_by else self._num_unheard())
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None

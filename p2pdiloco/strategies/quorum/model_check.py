@@ -129,6 +129,8 @@ class ModelCheck:
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Whether not to ask for an announced head, whose records would only have to wait."""
+        if self.node.end.sealed_by:  # a sealed model needs no check
+            return False
         is_waiting = register.index in self._donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
