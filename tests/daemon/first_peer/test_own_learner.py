@@ -90,7 +90,7 @@ def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
             assert await machine.own.examine(MODEL, ScoreOptions()) == BY_CHILD
             async with machine.node():
                 found = await machine.own.examine(MODEL, ScoreOptions(base=True, samples=True))
-            assert (found.merged, found.base) == ((2, None, "4bit"), (9, None, "4bit"))
+            assert [found.merged, found.base] == [Measured(loss, None, "4bit") for loss in (2, 9)]
             [sample] = found.samples
             assert (sample.before.text, sample.after.text) == ("9.0", "2.0")
             assert machine.num_children == num_children
