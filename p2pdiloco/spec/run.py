@@ -362,8 +362,8 @@ class RunSpec(Section):
             return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
         return self.end.tokens
 
-    def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
-        """Completes the draft to a run, which asks for the lowest protocol that it needs."""
+    def protocol_version_with(self, genesis: GenesisSpec) -> int:
+        """Returns the lowest protocol that the completed draft needs."""
         version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
         if self.needs_protocol_3:
             version = ADAPTIVE_PROTOCOL_VERSION
@@ -378,7 +378,11 @@ class RunSpec(Section):
         data = self.data
         if data.labelled or data.system is not None or isinstance(data.prompt_column, tuple):
             version = RULES_PROTOCOL_VERSIONS["0.5"]
-        version = max(version, self.rounds_protocol_version)
+        return max(version, self.rounds_protocol_version)
+
+    def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
+        """Completes the draft to a run."""
+        version = self.protocol_version_with(genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
         if not self.data.eval_paths:

@@ -20,6 +20,7 @@ from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
+from p2pdiloco.features import features_of
 from p2pdiloco.learn.mixed_precision import BF16_MIN_PARAMETERS
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
@@ -95,7 +96,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     save_untrained(model, draft, files)
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
-    is_new = draft.with_genesis(genesis).features.measures_passes
+    is_new = features_of(draft.protocol_version_with(genesis)).measures_passes
     footprint = _measured(footprint, inputs, model, task, is_new)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     if draft.rl:
