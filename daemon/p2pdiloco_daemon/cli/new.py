@@ -224,10 +224,7 @@ def described_draft(
         )
     is_rl = arguments.task == "rl" or arguments.code or arguments.prompts
     settings = settings_in(arguments)
-    if settings.get("task") in DATA_TASKS:  # it chooses the rate and the model too
-        arguments.task = settings["task"]
-    if arguments.model and any(key.startswith("adapter.") for key in settings):
-        arguments.adapter = arguments.adapter or "lora"
+    _imply_options(arguments, settings)
     start = find_start(arguments)
     draft = start.applied_to((_rl_draft if is_rl else _draft)(start.arguments))
     if arguments.max_tokens:
@@ -258,6 +255,14 @@ def described_draft(
             f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"
         )
     return draft.model_copy(update={"end": end}), notes
+
+
+def _imply_options(arguments: argparse.Namespace, settings: Mapping[str, Any]) -> None:
+    """The task and the adapter choose the draft's rate, so their keys count as their options."""
+    if settings.get("task") in DATA_TASKS:
+        arguments.task = settings["task"]
+    if arguments.model and any(key.startswith("adapter.") for key in settings):
+        arguments.adapter = arguments.adapter or "lora"
 
 
 def _with_columns(
