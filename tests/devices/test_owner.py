@@ -2,6 +2,7 @@
 
 import gc
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -106,7 +107,9 @@ def test_check_times_the_fit_of_a_member(
     with imitating(row):
         checked = try_draft(TrialRequest(draft=draft, base=tmp_path, directory=first))
         member = sample_runs.SampleRun(draft.with_genesis(checked.genesis), first).trainer(DEVICE)
-    assert fits[0] == member.fit
+    assert replace(fits[0], budget=None) == replace(member.fit, budget=None)
+    tokens = [fit.budget.num_tokens if fit.budget else 0 for fit in (fits[0], member.fit)]
+    assert tokens[0] == pytest.approx(tokens[1], rel=0.01)  # it follows the free bytes
     assert checked.report.step.precision == row.precision
 
 

@@ -32,6 +32,7 @@ from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.strategies.quorum import turns
 from p2pdiloco.strategies.settings import config_from_spec
 
 PERFECT = Quality()
@@ -98,7 +99,10 @@ def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1012, 1050, 1060])
-def test_members_agree_although_one_has_missed_the_last_witnessed_merge(seed: int) -> None:
+def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "OUTAGE_S", 0.0)  # or a short outage leaves no lone work
     assert run_default_trial(seed).model_checks.num_trials
 
 
