@@ -11,7 +11,7 @@ and then ends. All arms have the same examples, a base in bf16 and an adapter of
 A swarm has the spec that `p2pdiloco new` writes, and the speeds and links of a cell of
 `benchmarks.worth`, on the virtual clock. Its time runs until a member has the final model, and is
 given as a share of its fastest member's time for the epoch at the spec's whole batch.
-`SFTTrainer` is tuned on the test rows, which favours it. A command runs one arm, and stores it.
+A command runs one arm, and stores it. To tune `SFTTrainer`, run it with several settings.
 """
 
 import argparse
