@@ -6,7 +6,8 @@
 SmolLM2-135M-Instruct learns to name the intent of a question to a bank, in one epoch of every fifth
 row of BANKING77's training set (PolyAI, CC BY 4.0): 2,001 rows. It is tested on every fourth row of
 the test set: 770 rows, ten of each intent. An answer is right if greedy decoding gives the label
-and then ends. All arms have the same examples, a base in bf16 and an adapter of the same shape.
+and then ends. All arms have the same examples and an adapter of the same shape. The base is in
+bf16, or with `--float32` in the type that a CPU without bf16 computes three times as fast.
 
 A swarm has the spec that `p2pdiloco new` writes, and the speeds and links of a cell of
 `benchmarks.worth`, on the virtual clock. Its time runs until a member has the final model, and is
@@ -36,7 +37,7 @@ from benchmarks.finetuning.worth_runs import payload_scale
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.validation import Validation
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -50,7 +51,6 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 TRAIN_STRIDE, TEST_STRIDE, NUM_INTENTS = 5, 4, 77
 SYSTEM = "Classify"
-FIT = Fit("bf16", BATCH_SIZE)
 ATTENTION = "eager"
 """On a CPU, the fused backward pass is slow in bf16."""
 
@@ -87,16 +87,20 @@ def score(model: torch.nn.Module, examples: Sequence[Example]) -> dict[str, Any]
 
 def report(stored: Mapping[str, Any]) -> str:
     rows = [
-        (name, f"{a['time']:.3f}", a["loss"], f"{a['right'] / a['tested']:.1%}", a["commit"])
+        (name, f"{a['time']:.3f}", a["loss"], accuracy, a["precision"], a["commit"])
         for name, a in sorted(stored.items())
+        for accuracy in [f"{a['right'] / a['tested']:.1%}"]
     ]
-    chance = ("chance", "", "", f"{1 / NUM_INTENTS:.1%}", "")
-    return table(("arm", "time", "test loss", "accuracy", "commit"), [*rows, chance])
+    chance = ("chance", "", "", f"{1 / NUM_INTENTS:.1%}", "", "")
+    return table(("arm", "time", "test loss", "accuracy", "base", "commit"), [*rows, chance])
 
 
-def _swarm(spec: RunSpec, run: Path, cell: AdapterCell, num_rows: int) -> dict[str, Any]:
+def _swarm(
+    spec: RunSpec, run: Path, precision: Precision, cell: AdapterCell, num_rows: int
+) -> dict[str, Any]:
+    fit = Fit(precision, BATCH_SIZE)
     tasks = [ChatTask(spec, RunFiles.in_directory(run)) for _ in cell.speeds]
-    trainers = [t.trainer(t.model(FIT.precision), f"m{i}", "cpu", FIT) for i, t in enumerate(tasks)]
+    trainers = [t.trainer(t.model(precision), f"m{i}", "cpu", fit) for i, t in enumerate(tasks)]
     for trainer in trainers:
         trainer.model.set_attn_implementation(ATTENTION)
     set_weights(model := trainers[0].model, spec, genesis_anchors(run, spec))
@@ -107,8 +111,10 @@ def _swarm(spec: RunSpec, run: Path, cell: AdapterCell, num_rows: int) -> dict[s
     return facts | score(model, _test_examples(spec, run))
 
 
-def _sft(spec: RunSpec, run: Path, rate: float, batch_size: float) -> dict[str, Any]:
-    trainer = epoch_trainer(spec, run, rate, int(batch_size))
+def _sft(
+    spec: RunSpec, run: Path, precision: Precision, rate: float, batch_size: float
+) -> dict[str, Any]:
+    trainer = epoch_trainer(spec, run, rate, int(batch_size), bf16=precision == "bf16")
     trainer.model.set_attn_implementation(ATTENTION)
     trainer.train()
     return {"time": 1.0} | score(trainer.model, _test_examples(spec, run))
@@ -132,7 +138,9 @@ def _measure(options: argparse.Namespace, scratch: Path) -> tuple[RunSpec, dict[
     run.mkdir()
     inputs = Inputs(with_settings(tree, cell.settings if cell else {}), Path())
     spec = build_run(inputs, run, is_kept=False).spec
-    return spec, _swarm(spec, run, cell, num_rows) if cell else _sft(spec, run, *options.sft)
+    if cell:
+        return spec, _swarm(spec, run, options.precision, cell, num_rows)
+    return spec, _sft(spec, run, options.precision, *options.sft)
 
 
 def _arguments() -> argparse.Namespace:
@@ -145,6 +153,9 @@ def _arguments() -> argparse.Namespace:
     arm.add_argument("--cell", choices=ADAPTER_CELLS, metavar="NAME")
     arm.add_argument("--sft", nargs=2, type=float, metavar=("RATE", "BATCH"))
     parser.add_argument("--model", default=CHAT_MODEL)
+    parser.add_argument(
+        "--float32", dest="precision", action="store_const", const="float32", default="bf16"
+    )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     return parser.parse_args()
@@ -158,7 +169,7 @@ def main() -> None:
         spec, result = _measure(options, Path(scratch))
     arm = options.cell or "SFTTrainer, rate {:g}, batch {:g}".format(*options.sft)
     path, name = options.output / "intents", f"{arm}, seed {options.seed}"
-    stored = read_json(path) | {name: result | stamp}
+    stored = read_json(path) | {name: result | {"precision": options.precision} | stamp}
     spec = spec.model_copy(update={"data": spec.data.model_copy(update={"eval_paths": ()})})
     write(path, stored, report(stored), {"spec": spec}, name)
 

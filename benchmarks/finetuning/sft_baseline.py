@@ -29,7 +29,9 @@ def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows:
     return _trainer(spec, first, examples, torch.float32, packing=True, **options)
 
 
-def epoch_trainer(spec: RunSpec, first: Path, rate: float, batch_size: int) -> SFTTrainer:
+def epoch_trainer(
+    spec: RunSpec, first: Path, rate: float, batch_size: int, *, bf16: bool
+) -> SFTTrainer:
     """It makes one pass over all examples, with a short warm-up and a linear decay."""
     shards = (
         Shard(RunFiles.in_directory(first).root / file.name) for file in training_shards(spec)
@@ -39,7 +41,8 @@ def epoch_trainer(spec: RunSpec, first: Path, rate: float, batch_size: int) -> S
         spec,
         first,
         examples,
-        torch.bfloat16,
+        torch.bfloat16 if bf16 else torch.float32,
+        bf16=bf16,
         num_train_epochs=1,
         learning_rate=rate,
         per_device_train_batch_size=batch_size,
