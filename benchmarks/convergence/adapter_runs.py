@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 import torch
 from safetensors.torch import load_model, save_model
-from torch.nn.functional import cross_entropy
 
 from benchmarks.convergence.adapter_cells import (
     AWAY_SHARE,
@@ -25,6 +24,7 @@ from benchmarks.convergence.adapter_cells import (
     AdapterCell,
     Alone,
 )
+from benchmarks.convergence.compiled_pass import CompiledPass
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
 from benchmarks.convergence.workloads import install
 from benchmarks.convergence.worth_runs import FIRST_PEER, SCRATCH, until_the_end, with_settings
@@ -35,7 +35,6 @@ from benchmarks.harness.virtual_swarm import SAVE_PERIOD_S, Member, VirtualSwarm
 from p2pdiloco.bandwidth.relay_share import RelayLoad, tightest_share
 from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.learn.packing import Row
 from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
@@ -96,7 +95,7 @@ class AdapterJob:
         fragments = fragments_of(spec)
         trainers = [InnerLoop(copy.deepcopy(model), s, spec.inner, fragments) for s in streams]
         for trainer in trainers if self.compiles else ():
-            _compile(trainer)
+            self._compiled_pass.replace_in(trainer)
         return spec, trainers
 
     def _adapted(self, spec: RunSpec) -> torch.nn.Module:
@@ -106,6 +105,10 @@ class AdapterJob:
 
     def _loss(self, trainer: InnerLoop) -> float:
         return round(held_out_loss(trainer.model, self._text, LENGTH, BLOCK_BYTES // LENGTH - 1), 4)
+
+    @cached_property
+    def _compiled_pass(self) -> CompiledPass:
+        return CompiledPass(self._adapted(self.spec(1, 0, "0.3", {})), LENGTH)
 
     @cached_property
     def _scale(self) -> float:
@@ -177,20 +180,6 @@ def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
     run = spec.model_copy(update={"genesis": weighed})
     speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * min(steps_s)).speed_up
     return speed_up and round(speed_up, 2)
-
-
-def _compile(trainer: InnerLoop) -> None:
-    compiled = torch.compile(_window_loss, dynamic=False, options={"size_asserts": False})
-
-    def loss(rows: Sequence[Row]) -> torch.Tensor:
-        losses = [compiled(trainer.model, torch.tensor(window.tokens)) for (window,) in rows]
-        return torch.stack(losses).mean()
-
-    vars(trainer)["_loss"] = loss
-
-
-def _window_loss(model: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
-    return cross_entropy(model(tokens[None, :-1], use_cache=False).logits[0], tokens[1:])
 
 
 def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:
