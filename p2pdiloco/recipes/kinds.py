@@ -1,4 +1,4 @@
-"""The recipes of `defaults = "0.3"` and later: one function for each kind of run.
+"""The recipes of new runs: one function for each kind of run.
 
 A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
 its base and overrides keys.
@@ -18,41 +18,24 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
-    """Chooses by defaults, model, adapter, task, rl, sync.strategy and sync.pacing, and by no other
-    key."""
-    if draft.defaults in (None, "0.3"):
-        return _recipe_of_0_3(draft)
-    return _recipe_of_0_4(draft) if draft.defaults == "0.4" else _recipe(draft)
-
-
-def _recipe(draft: RunSpec) -> Recipe:
-    """Pacing changes no other setting. Only a language model's adapter was tuned for 0.5."""
-    rules, strategy = {"sync.rules": "0.5"}, draft.sync.strategy
+    """Chooses by model, adapter, task, rl and sync.strategy, and by no other key."""
+    rules, is_quorum = {"sync.rules": "0.5"}, draft.sync.strategy == "quorum"
     if draft.rl:
-        return _recipe_of_0_4(draft) | rules
+        return of_rl(draft) | (planned_rl(draft) if is_quorum else {}) | rules
     adapts_text = draft.adapter and draft.traits.has_sequences
-    if strategy != "quorum":
-        return _recipe_of_0_3(draft) | (
-            gossiped_adapter() if adapts_text and draft.sync.gossips else {}
-        )
-    recipe = _quorum_recipe(draft) | rules | (scaled_adapter() if draft.adapter else {})
+    if not is_quorum:
+        is_gossiped = adapts_text and draft.sync.gossips
+        return of_strategy(draft) | (gossiped_adapter() if is_gossiped else {})
+    recipe = of_model(draft) | rules | (scaled_adapter() if draft.adapter else {})
     return recipe | divided_batch() if adapts_text else recipe
 
 
-def _recipe_of_0_4(draft: RunSpec) -> Recipe:
-    recipe, rules = _recipe_of_0_3(draft), {"sync.rules": "0.4"}
-    if draft.sync.strategy != "quorum":
-        return recipe
-    if draft.rl:
-        return recipe | rules | planned_rl(draft.model.checkpoint is not None)
-    is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
-    return recipe | rules | (scaled_adapter() if is_scaled_adapter else {})
+def of_rl(draft: RunSpec) -> Recipe:
+    return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
 
 
-def _recipe_of_0_3(draft: RunSpec) -> Recipe:
-    if draft.rl:
-        return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
-    base, is_new = _quorum_recipe(draft), draft.model.checkpoint is None
+def of_strategy(draft: RunSpec) -> Recipe:
+    base, is_new = of_model(draft), draft.model.checkpoint is None
     match draft.sync.strategy:
         case "gossip" | "factored" if draft.model.module:
             return script_gossip()
@@ -63,10 +46,10 @@ def _recipe_of_0_3(draft: RunSpec) -> Recipe:
         case "diloco":
             return diloco(base)
         case "quorum":
-            return base if draft.sync.pacing == "fixed" else paced(base)
+            return base
 
 
-def _quorum_recipe(draft: RunSpec) -> Recipe:
+def of_model(draft: RunSpec) -> Recipe:
     model, is_vision = draft.model, draft.traits.classifies_images
     if model.module:
         return script()
@@ -106,11 +89,8 @@ def scaled() -> Recipe:
 
 
 def unscaled(base: Recipe) -> Recipe:
-    """A variant for runs whose batch and rates cannot follow the period.
-
-    On small models, keeping 0.75 of the work in flight was a little better than none or all. With
-    no lookahead and narrower merges, sparse payloads fell clearly further behind dense ones.
-    """
+    """A variant for runs whose batch and rates cannot follow the period. Its constants do not
+    depend on the swarm's size, and were tuned on small models."""
     recipe = base | {"inner.autoscale": False, "sync.keep_in_flight": 0.75}
     if base["sync.wire"] != "sparse":
         return recipe
@@ -149,8 +129,8 @@ def lora_fine_tuning() -> Recipe:
 
 
 def scaled_adapter() -> Recipe:
-    """Since 0.4, an adapter is merged thin and often. The outer step follows the trend, so the
-    inner momentum is shorter, and does not go on along a way that a merge has already covered."""
+    """An adapter is merged sparsely and often. beta1 is lower, because the outer step's trend
+    already adds momentum."""
     return {
         "inner.betas": (0.7, 0.95),
         "outer.trend_decay": 0.85,
@@ -178,7 +158,7 @@ def gossiped_adapter() -> Recipe:
 
 
 def vision() -> Recipe:
-    """A new image classifier. It did worse with periods of 3 steps."""
+    """A new image classifier, which needs a longer period than a language model."""
     return scaled() | {
         "inner.batch_size": 32,
         "inner.learning_rate": 1e-3,
@@ -216,13 +196,13 @@ def rl_fine_tuning(has_adapter: bool) -> Recipe:
     }
 
 
-def planned_rl(is_pretrained: bool) -> Recipe:
-    """Since 0.4, the rounds follow the links, and a pretrained model's payloads are thinned where
-    they must be. The rest is kept whole, but out of the learner, which so stays on policy.
+def planned_rl(draft: RunSpec) -> Recipe:
+    """The rounds follow the links, and a pretrained model's payloads are thinned where they must
+    be. The rest is kept whole, but out of the learner, which so stays on policy.
     Without a warm-up, Adam's first updates often settle a policy on one answer."""
     planned: Recipe = {"sync.adaptive": True}
     thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
-    return planned | thinned | {"inner.warmup_steps": 20} if is_pretrained else planned
+    return planned | thinned | {"inner.warmup_steps": 20} if draft.model.checkpoint else planned
 
 
 def script() -> Recipe:
@@ -233,11 +213,6 @@ def script() -> Recipe:
 def script_gossip() -> Recipe:
     """The paper's fixed rounds, since adaptive gossip steers its learners."""
     return secured() | {"security.robust": False}
-
-
-def paced(base: Recipe) -> Recipe:
-    """Longer periods leave slack in which a merge can be put off."""
-    return unscaled(base) | {"sync.inner_steps": 12, "sync.num_fragments": 6}
 
 
 def gossip(base: Recipe, is_new: bool) -> Recipe:
@@ -258,7 +233,7 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 
 def factored(base: Recipe, is_new: bool) -> Recipe:
     """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1.
-    On small models that trained as well as a dense Mix2."""
+    On small models that trains as well as a dense Mix2."""
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 
 

@@ -5,8 +5,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import legacy, release_0_2
-from p2pdiloco.recipes.kinds import Recipe, recipe_for
+from p2pdiloco.recipes import earlier, kinds, legacy, release_0_2
+from p2pdiloco.recipes.kinds import Recipe
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.section import Section
 from p2pdiloco.spec.toml import describe_errors
@@ -41,6 +41,13 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         return RunSpec.model_validate(dict(_with(draft, settings)) | {"defaults": None})
     except ValidationError as error:
         raise UserError(describe_errors(error, f"run {draft.name}")) from error
+
+
+def recipe_for(draft: RunSpec) -> Recipe:
+    """Returns the recipe of the release that the draft's `defaults` names."""
+    if draft.defaults in (None, "0.3"):
+        return earlier.recipe_of_0_3(draft)
+    return earlier.recipe_of_0_4(draft) if draft.defaults == "0.4" else kinds.recipe_for(draft)
 
 
 def upgraded(draft: RunSpec) -> RunSpec:

@@ -1,0 +1,31 @@
+"""The recipes of `defaults = "0.3"` and `"0.4"`, made of the parts in `kinds.py`.
+
+Files rely on their values, which a test compares with those of the releases.
+"""
+
+from p2pdiloco.recipes import kinds
+from p2pdiloco.recipes.kinds import Recipe
+from p2pdiloco.spec import RunSpec
+
+
+def recipe_of_0_3(draft: RunSpec) -> Recipe:
+    if draft.rl:
+        return kinds.of_rl(draft)
+    recipe = kinds.of_strategy(draft)
+    is_paced = draft.sync.strategy == "quorum" and draft.sync.pacing != "fixed"
+    return _paced(recipe) if is_paced else recipe
+
+
+def recipe_of_0_4(draft: RunSpec) -> Recipe:
+    recipe, rules = recipe_of_0_3(draft), {"sync.rules": "0.4"}
+    if draft.sync.strategy != "quorum":
+        return recipe
+    if draft.rl:
+        return recipe | rules | kinds.planned_rl(draft)
+    is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
+    return recipe | rules | (kinds.scaled_adapter() if is_scaled_adapter else {})
+
+
+def _paced(base: Recipe) -> Recipe:
+    """Longer periods leave slack in which a merge can be put off."""
+    return kinds.unscaled(base) | {"sync.inner_steps": 12, "sync.num_fragments": 6}
