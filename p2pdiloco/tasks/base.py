@@ -85,6 +85,10 @@ class Task(ABC):
         """Scores a fixed sample of the held-out data, or all of it; None if there is none."""
         return None
 
+    def score_tokens(self) -> int:
+        """The size of that sample, counted as a step's tokens are; 0 if it is unknown."""
+        return 0
+
     def prompts(self) -> Iterator[Prompt]:
         """Yields held-out prompts in a fixed order; none unless the model learns to write text."""
         return iter(())

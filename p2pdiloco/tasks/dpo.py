@@ -77,5 +77,8 @@ class DpoTask(ChatTask):
         accuracy = (1 + margins_p.sign().mean().item()) / 2
         return Score(-logsigmoid(margins_p).mean().item(), math.nan, accuracy, len(pairs))
 
+    def score_tokens(self) -> int:
+        return sum(pair.num_targets for pair in self.held_out[:SCORE_PAIRS])
+
     def stored_examples(self) -> Sequence[Example]:
         return [pair.sequences(2)[0] for pair in super().stored_examples()]

@@ -26,6 +26,8 @@ from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
 """Held-out tokens that a learner scores between two steps: about the work of two steps."""
+SCORE_WINDOWS = 4
+"""The same in a run of protocol 1, as windows of each held-out block."""
 OPENING_TOKENS, CONTINUATION_TOKENS = 32, 48
 """A sentence or two of each show what a model has learnt."""
 
@@ -64,6 +66,9 @@ class TextTask(Task):
         nats, accuracy = self._loss_and_accuracy(model, examples)
         per_token, per_byte = nats / sum(map(len, targets)), nats / max(1, num_bytes)
         return Score(per_token, per_byte, accuracy, len(examples))
+
+    def score_tokens(self) -> int:
+        return sum(example.num_targets for example in self._held_out_sample())
 
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: Sequence[Example]
@@ -115,9 +120,12 @@ class LocalTextTask(TextTask):
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         length = self.spec.data.sequence_length
-        windows_per_block = max(1, BLOCK_BYTES // length) if thorough else 4
+        windows_per_block = max(1, BLOCK_BYTES // length) if thorough else SCORE_WINDOWS
         per_byte = held_out_loss(model, self.text, length, windows_per_block)
         return Score(per_byte * self.text.held_out_bytes_per_token, per_byte)
+
+    def score_tokens(self) -> int:
+        return SCORE_WINDOWS * len(self.text.held_out) * self.spec.data.sequence_length
 
     def prompts(self) -> Iterator[Prompt]:
         parts = self.text.held_out

@@ -69,6 +69,9 @@ class VisionTask(Task):
         loss, accuracy = loss_and_accuracy(model, self.processing, examples)
         return Score(loss, math.nan, accuracy)
 
+    def score_tokens(self) -> int:
+        return min(len(self.held_out), SCORE_BATCHES * self.spec.inner.batch_size)
+
     def chance(self) -> float:
         """The held-out accuracy of always naming the largest class."""
         return max(Counter(each.label for each in self.held_out).values()) / len(self.held_out)

@@ -32,8 +32,8 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
 DUTY_CYCLE = 0.03
-"""The share of the time that scores take, in a child with its start or in a learner. It leaves
-that learner a part of `learner.loop.EVALUATION_SHARE_MAX` for its own."""
+"""The share of the time that scores take in a child, with its start. A learner has its own
+`score_budget`."""
 PAUSE_MIN_S = 60.0
 """The shortest time between two scores, and before the first."""
 PAUSE_SHARE = 0.1
@@ -151,11 +151,11 @@ class Evaluator:
         must_wait: Callable[[], bool] = lambda: False,
         uses_learner: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Scores the base, new models within the duty cycle, and the final one at once. A
-        learner trains first, and scores the base along with the first model."""
+        """Scores the base and new models unless they `must_wait`, and the final one at once. A
+        learner gets one model at a time, and the base first, since the result needs it anyway."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
-        earned_at, tried_tokens = now(), self._node.strategy.tokens_merged
+        tried_tokens = self._node.strategy.tokens_merged
         awaits_base = self._scores.base is None
         while True:
             await asyncio.sleep(LOOK_S)
@@ -167,12 +167,11 @@ class Evaluator:
             if must_wait() and not self._is_finished:  # waiting must not count as scoring
                 due_at = min(due_at, now() + PAUSE_MIN_S)  # the next scorer has its own speed
                 continue
-            if uses_learner() and not self._node.strategy.tokens_merged:
-                due_at = now() + PAUSE_MIN_S
             is_final = self._is_finished and not self.is_up_to_date
             tokens, end = self._node.strategy.tokens_merged, self._node.state.end_tokens or math.inf
-            is_far_on = uses_learner() and tokens >= tried_tokens + PAUSE_SHARE * end
-            is_due = now() >= due_at or (is_far_on and now() >= earned_at)
+            is_due, in_learner = now() >= due_at, uses_learner()
+            if in_learner:
+                is_due = not awaits_base and (is_due or tokens >= tried_tokens + PAUSE_SHARE * end)
             is_due = is_due and self._node.condition is not Condition.FINISHING
             states = self._unscored()
             is_due = is_due and (self._average is None or self._average.can_add(states))
@@ -180,9 +179,9 @@ class Evaluator:
             if states and (is_final or is_due):
                 started = now()
                 await self._evaluate(states, score)
-                earned_at, tried_tokens = started + (now() - started) / DUTY_CYCLE, tokens
-                due_at = max(now() + PAUSE_MIN_S, earned_at)
-            elif awaits_base and not uses_learner() and self._is_under_way():
+                spacing_s = 0.0 if in_learner else (now() - started) / DUTY_CYCLE
+                due_at, tried_tokens = max(now() + PAUSE_MIN_S, started + spacing_s), tokens
+            elif awaits_base and self._is_under_way():
                 awaits_base = False  # after a failure, it goes with the next model
                 await self._evaluate_base(score)
 

@@ -184,7 +184,7 @@ class Observer:
         if not self.why_unscored:
             background["evaluation"] = self._evaluator.run(
                 self._scorer.examine,
-                must_wait=lambda: learner.presence is Presence.EXPECTED,
+                must_wait=lambda: learner.must_wait,
                 uses_learner=lambda: learner.presence is Presence.READY,
             )
             if patience := self._peer.options.patience:

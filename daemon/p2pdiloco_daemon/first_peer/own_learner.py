@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
 from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.lending import BEAT_S, FAILING, READY, SOCKET_OWNER, Request
+from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SOCKET_OWNER, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -42,7 +42,7 @@ class Presence(Enum):
     FAILING = "This machine's learner does not respond, so the first peer scores by itself."
 
 
-_PRESENCE_BY_BEAT = {READY: Presence.READY, FAILING: Presence.FAILING}
+_PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
 _WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
 
 
@@ -56,6 +56,13 @@ class OwnLearner:
         self._spec, self._directory, self._threads = spec, directory, threads
         self._node_directory = node_directory
         self._rests_until = 0.0
+        self._is_busy = False
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether a score that can wait should: the learner starts, or has no budget for it."""
+        is_busy = self.presence is Presence.READY and self._is_busy
+        return is_busy or self.presence is Presence.EXPECTED
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
         """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
@@ -89,7 +96,7 @@ class OwnLearner:
             presence = _PRESENCE_BY_BEAT.get(beats[-1:], Presence.EXPECTED)
             if presence is Presence.FAILING and presence is not self.presence:
                 logger.warning("%s", presence.value)
-            self.presence = presence
+            self.presence, self._is_busy = presence, beats[-1:] == BUSY
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         """Scores like `scoring.examine`. The final score is retried if the learner has come or
@@ -153,6 +160,7 @@ class OwnLearner:
                     for reply in reader.feed(data):
                         if isinstance(reply, Refused):
                             raise ConnectionError(f"on this machine, {reply.reason}")
+                        self._is_busy = True  # the last beat may be older than this score
                         return reply
         raise ConnectionError("this machine's node ended during the score")
 

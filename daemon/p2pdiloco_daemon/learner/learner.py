@@ -112,7 +112,7 @@ STOP_ASKED_S = 3.5
 """The time allowed for the current step and the inner checkpoint, before SIGTERM."""
 
 FAILING_HANGS, FAILING_DEATHS = 2, 6
-"""A first peer does not wait for a learner that has failed so often since it last trained and
+"""A first peer does not wait for a learner that has failed so often since it last
 scored. A few deaths are normal while it looks for a fit."""
 
 LOOP_COPY_BYTES_MAX = 4 << 20
@@ -215,7 +215,7 @@ class LearnerOptions:
     write_limit: int | None = None
     worker: str = ""
     eval_every_steps: int = 100
-    """At least this many steps between evaluations, and at least 19 times the time one takes."""
+    """An evaluation is due after this many steps, and then waits for the `score_budget`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +275,8 @@ class Learner(Supervisor[Command, Message]):
         self._to_score: deque[_Scoring] = deque()
         """Once the first one is sent, it stays until the process has answered."""
         self._num_hangs = self._num_deaths = 0
+        self.may_score = False
+        """Whether the `score_budget` allows a score. One that cannot wait is made regardless."""
         self._score_precision = "float32"
         self._num_oom_kills = 0
         self._system_oom_kills = 0
@@ -480,7 +482,7 @@ class Learner(Supervisor[Command, Message]):
         self._to_install.clear()
         self._starts.clear()
         self._last_snapshots.clear()
-        self._is_eager = False
+        self._is_eager = self.may_score = False
         while self._to_score:
             self._answer_score(None)
 
@@ -521,6 +523,7 @@ class Learner(Supervisor[Command, Message]):
                     self._answer_score(replace(message, precision=self._score_precision))
                     for p in range(len(self.sizes)):
                         self._was_read(child, p)
+                    self._note(message)
                     self._on_event(message)
                 return
             case Ready():
@@ -532,11 +535,16 @@ class Learner(Supervisor[Command, Message]):
         self._on_event(message)
 
     def _note(self, message: Message) -> None:
-        """Updates its health and the scores' precision. Only an adapter's base is narrow."""
+        """Updates its health, budget and precision. Only an adapter's base is narrow."""
         match message:
             case Alive():
                 self._watchdog.progress(Activity.__members__.get(message.activity))
+                self.may_score &= message.activity != Activity.SCORING.name
+            case StepsDone():
+                self.may_score = message.may_score
             case Evaluated() if message.step:
+                self._num_hangs = self._num_deaths = 0
+            case IncomingScored() if message.was_scored:
                 self._num_hangs = self._num_deaths = 0
             case Fitted() if self._options.spec.adapter:
                 self._score_precision = message.precision

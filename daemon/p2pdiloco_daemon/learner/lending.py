@@ -23,7 +23,8 @@ from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 SOCKET_OWNER = "scores"
-READY, STARTING, FAILING = b"1", b"0", b"2"
+READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
+"""A `BUSY` learner is up, but its `score_budget` allows no score now."""
 BEAT_S = 0.5
 UNUSED_S = 600.0
 """A finished node waits this long for the first peer's next request."""
@@ -33,7 +34,7 @@ REQUEST_S = 5.0
 
 class Request(bytes, Enum):
     WATCH = b"w"
-    """Answered by `READY`, `STARTING` or `FAILING` in every beat, until the caller hangs up."""
+    """Answered by the learner's state in every beat, until the caller hangs up."""
     SCORE = b"s"
     """Answered by `IncomingScored` or `Refused`, like `ANSWERS`."""
     ANSWERS = b"a"
@@ -74,7 +75,9 @@ class Lender:
     def _health(self) -> bytes:
         if self.learner and self.learner.is_failing:
             return FAILING
-        return READY if self.learner and self.learner.is_up else STARTING
+        if not (self.learner and self.learner.is_up):
+            return STARTING
+        return READY if self.learner.may_score else BUSY
 
     async def _reply(self, request: bytes, fd: int) -> bytes:
         self._num_scoring += 1

@@ -20,6 +20,7 @@ from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
+from p2pdiloco_daemon.learner.score_budget import ScoreBudget
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, seconds_to_earn
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -37,9 +38,9 @@ CHECKPOINT_SHARE_MAX = 0.02
 EVALUATION_AGE_S = 120.0
 """With slow steps, an evaluation is due after this long, however few there were."""
 
-EVALUATION_SHARE_MAX = 0.04
-"""The fraction of time for all scores. Scheduled evaluations get what the first peer's scores and
-the checks of lone work leave."""
+HEAD_START_S = 3.0
+"""If the budget allows only one score, the first peer has this long to ask for it, since the choice
+of the best model rests on its scores."""
 
 
 class LearnerProcess:
@@ -60,6 +61,7 @@ class LearnerProcess:
         evaluates_first: bool = False,
         write_limit: int | None = None,
         configure: Callable[[messages.LearnerSettings], None] = lambda _: None,
+        score_tokens: int = 0,
     ) -> None:
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
@@ -80,7 +82,9 @@ class LearnerProcess:
         self._incoming_model: messages.ScoreIncoming | None = None
         self._evaluated_at = math.inf
         self._evaluated_step = trainer.num_steps
-        self._next_evaluation = clock()
+        self._budget = ScoreBudget(score_tokens)
+        self._allowed_since = math.inf
+        """Since when the budget has allowed a score."""
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
         budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
         self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, budgeted_s)
@@ -199,11 +203,12 @@ class LearnerProcess:
         self._server.swap_with_incoming()
         ended = self._clock()
         self._control.post(replace(scored, seconds=ended - started))
-        self._put_off_evaluation(started, ended)
+        self._budget.charge(ended - started, scored.was_scored and not wants_answers)
+        self._review_budget(ended)
 
-    def _put_off_evaluation(self, started: float, ended: float) -> None:
-        earned_in_s = (ended - started) / EVALUATION_SHARE_MAX
-        self._next_evaluation = max(self._next_evaluation, started) + earned_in_s
+    def _review_budget(self, now: float) -> None:
+        is_allowed = self._budget.allows_score(now)
+        self._allowed_since = min(self._allowed_since, now) if is_allowed else math.inf
 
     def _evaluate_if_due(self) -> None:
         """Evaluates if requested or due. This does not count as a stall."""
@@ -214,14 +219,16 @@ class LearnerProcess:
     def _evaluation_due(self) -> bool:
         now, steps = self._clock(), self._trainer.num_steps - self._evaluated_step
         is_stale = steps >= self._eval_every_steps or now >= self._evaluated_at + EVALUATION_AGE_S
-        return self._may_step() and is_stale and now >= self._next_evaluation
+        is_ours = now >= self._allowed_since + HEAD_START_S or self._budget.allows_score(now, 2)
+        return self._may_step() and is_stale and is_ours
 
     def _evaluate(self) -> None:
         self._announce(Activity.SCORING)
         started = self._clock()
         score, predictions = self._evaluator.score(), self._evaluator.predictions()
         ended = self._clock()
-        self._put_off_evaluation(started, ended)
+        self._budget.charge(ended - started, score is not None)
+        self._review_budget(ended)
         self._evaluation_wanted = False
         self._evaluated_step, self._evaluated_at = self._trainer.num_steps, ended
         if score is not None:
@@ -248,6 +255,8 @@ class LearnerProcess:
         self._server.tokens_trained += result.tokens
         step_s, step_queued_s = self._steps.take()
         stall_s, stall_queued_s = self._stalls.take()
+        self._budget.add_step(now := self._clock(), step_s, result.tokens)
+        self._review_budget(now)
         self._control.post(
             messages.StepsDone(
                 step=self._trainer.num_steps,
@@ -260,6 +269,7 @@ class LearnerProcess:
                 stall_queued_s=stall_queued_s,
                 learning_rate=self._trainer.learning_rate,
                 blocks=packed(result.blocks),
+                may_score=self._allowed_since <= now,
             )
         )
         self._after_step()

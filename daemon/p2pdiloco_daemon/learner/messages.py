@@ -274,6 +274,8 @@ class StepsDone:
     """AdamW's rate in the last step."""
     blocks: bytes = b""
     """The dealt blocks that were begun, packed as in `LearnerSettings`."""
+    may_score: bool = False
+    """Whether the `score_budget` allows a score after these steps."""
 
 
 @dataclass(frozen=True, slots=True)

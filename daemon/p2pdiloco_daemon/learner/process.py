@@ -223,6 +223,7 @@ def _lead(
         evaluates_first=trainer.num_steps == 0 and local.spec.data.source == "own",
         write_limit=start.write_limit,
         configure=on_settings,
+        score_tokens=local.task.score_tokens(),
     )
     work_in_background()  # not before: importing torch is what everybody waits for
     process.run()

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.score_budget import SCORE_SHARE, ScoreBudget
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
@@ -66,6 +67,7 @@ class Run:
         self.num_base_scores, self.uses_learner = 0, False
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
+        self.budget: ScoreBudget | None = None
 
     def merge(self, loss: float) -> None:
         version = self.state.version + 1
@@ -84,9 +86,9 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                work = evaluator.run(
-                    self._score, lambda: self.is_learner_starting, lambda: self.uses_learner
-                )
+                if self.budget:
+                    self.budget.add_step(asyncio.get_running_loop().time(), 1.0, tokens=1)
+                work = evaluator.run(self._score, self._must_wait, lambda: self.uses_learner)
                 running = tasks.create_task(work)
                 for loss in losses:
                     if loss is not None:
@@ -96,6 +98,15 @@ class Run:
 
         run_virtual(main())
         return evaluator
+
+    def lend_learner(self) -> None:
+        """Scores go to a learner that trains, and that foresees their time."""
+        self.members, self.uses_learner = [(None, SimpleNamespace(step_s=1))], True
+        self.budget = ScoreBudget(round(2 * SCORE_S))
+
+    def _must_wait(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        return self.is_learner_starting or bool(self.budget and not self.budget.allows_score(now))
 
     def _measured(self, loss: float) -> Measured:
         return Measured(loss + 2 * (self.precision == "4bit"), precision=self.precision)
@@ -107,6 +118,9 @@ class Run:
             self.merge(2)
             self.node.condition = Condition.FINISHED
         await asyncio.sleep(SCORE_S)
+        for _ in range(bool(anchors) + wanted.base):
+            if self.budget:
+                self.budget.charge(SCORE_S, was_scored=True)
         if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
             raise UserError("no memory")
         found = Findings(
@@ -331,7 +345,7 @@ def test_a_diverged_model_is_not_compared(run: Run) -> None:
 
 
 def test_the_owners_learner_trains_first_and_the_result_still_has_the_base(run: Run) -> None:
-    run.members, run.uses_learner = [(None, SimpleNamespace(step_s=1))], True
+    run.lend_learner()
     run.follow([None, None, 3], every_s=PAUSE_MIN_S - 5)
     assert run.num_scores == 0
     run.node.condition = Condition.FINISHED
@@ -381,14 +395,25 @@ def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None
     assert [run.follow([loss]).num_scores_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
 
 
-@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 10), (2, 1)])
-def test_a_learner_scores_each_tenth_of_a_short_run_within_the_duty_cycle(
+@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 1 + 10), (1, 1), (2, 0)])
+def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budget(
     run: Run, monkeypatch: pytest.MonkeyPatch, score_s: float, num_scores: int
 ) -> None:
     monkeypatch.setitem(globals(), "SCORE_S", score_s)
-    run.uses_learner, run.node.state.end_tokens = True, 2000
+    run.lend_learner()
+    run.node.state.end_tokens = 2000
     run.follow([None, *[3] * 20], every_s=2)
     assert run.num_scores == num_scores
+
+
+@pytest.mark.parametrize("num_paid", [0, 1, 2, 5])
+def test_a_learner_gets_only_the_scores_that_are_paid_for_and_the_base_first(
+    run: Run, num_paid: int
+) -> None:
+    run.lend_learner()
+    run_s = (num_paid + 0.9) * SCORE_S / SCORE_SHARE
+    curve = run.follow([3] * 50, every_s=run_s / 50).status().curve
+    assert len(curve) == run.num_scores == num_paid and run.num_base_scores == min(1, num_paid)
 
 
 def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None:

@@ -51,7 +51,9 @@ class Machine:
     @asynccontextmanager
     async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
         async with lending.lending(self.directory) as lender:
-            lender.learner = Stub(is_up=is_up, is_failing=False, sizes=(3, 2), examine=self.learner)
+            lender.learner = Stub(
+                is_up=is_up, is_failing=False, may_score=True, sizes=(3, 2), examine=self.learner
+            )
             wanted = Presence.READY if is_up else Presence.EXPECTED
             await until(lambda: lender.callers and self.own.presence is wanted)
             yield lender
@@ -113,6 +115,19 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
             await until(lambda: machine.num_asked)
             machine.may_end.set()
             assert (await last).merged.loss == 2 and machine.num_children == 1
+
+    play(scene)
+
+
+def test_scores_wait_for_the_learners_budget_unless_they_are_urgent(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node() as lender:
+            assert not machine.own.must_wait
+            lender.learner.may_score = False
+            await until(lambda: machine.own.must_wait)
+            assert (await machine.own.examine(MODEL, ScoreOptions(is_urgent=True))).merged.loss == 2
+        await until(lambda: machine.own.presence is Presence.ABSENT)
+        assert not (machine.own.must_wait or machine.num_children)
 
     play(scene)
 

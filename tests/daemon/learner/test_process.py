@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from random import Random
 from typing import get_args
 
 import numpy as np
@@ -140,7 +141,11 @@ class Scene:
     """A process with fakes around it, and the daemon's end of its socket."""
 
     def __init__(
-        self, eval_every_steps: int = 1000, look_s: float = 1.0, shares: Shares | None = None
+        self,
+        eval_every_steps: int = 1000,
+        look_s: float = 1.0,
+        shares: Shares | None = None,
+        score_tokens: int = 0,
     ) -> None:
         self.daemon, child = socket.socketpair()
         self.daemon.settimeout(5)
@@ -161,6 +166,7 @@ class Scene:
             self.clock,
             shares=shares,
             configure=lambda settings: configure(self.trainer, settings),
+            score_tokens=score_tokens,
         )
 
     def run(self, script: Mapping[int, Sequence[Command]]) -> list[Message]:
@@ -607,3 +613,50 @@ def test_scores_for_the_first_peer_and_its_own_share_one_budget(
     scene.close()
     assert any(isinstance(each, Evaluated) for each in heard)
     assert 0.95 * (scene.clock.now - 100) < 600 * 6
+
+
+def timed_scene(monkeypatch: pytest.MonkeyPatch, step_s: float, score_s: float) -> Scene:
+    """A learner whose own evaluation is always due, and whose task tells the size of a score."""
+
+    def score(_: FakeJudge) -> Score:
+        scene.clock.now += score_s
+        return Score(1.0, 1.0)
+
+    def step(number: int) -> None:
+        scene.clock.now += step_s
+        scene._speak(number)
+
+    monkeypatch.setattr(FakeJudge, "score", score)
+    scene = Scene(1, look_s=0.0, score_tokens=round(2 * STEP_TOKENS * score_s / step_s))
+    scene.trainer.after_step, scene.clock.look_s = step, 0.0
+    return scene
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_scores_keep_to_their_share_wherever_the_run_ends(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = Random(seed)
+    step_s = rng.uniform(0.5, 20)
+    scene = timed_scene(monkeypatch, step_s, score_s=rng.uniform(0.5, 2) * step_s)
+    heard = scene.run({0: BOTH, 120: [Stop()]})
+    scene.close()
+    trained_s = scored_s = 0.0
+    for each in heard:
+        trained_s += each.step_s if isinstance(each, StepsDone) else 0.0
+        scored_s += each.seconds if isinstance(each, Evaluated) else 0.0
+        assert scored_s <= 0.05 * (trained_s + scored_s)
+    assert scored_s > 0.02 * trained_s
+
+
+def test_a_check_is_made_at_once_and_paid_for_by_later_scores(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scene = timed_scene(monkeypatch, step_s=10, score_s=9.9)
+    check = [messages.ScoreIncoming()]
+    heard = scene.run({0: BOTH, 1: check, 2: check, 90: [Stop()]})
+    scene.close()
+    assert [type(each) for each in heard[2:6]] == 2 * [StepsDone, messages.IncomingScored]
+    allowed = [each.step for each in heard if isinstance(each, StepsDone) and each.may_score]
+    assert allowed == [73, 74], "three scores are 4 % of 742.5 s, and the first peer has a turn"
+    assert [each.step for each in heard if isinstance(each, Evaluated)] == [74]

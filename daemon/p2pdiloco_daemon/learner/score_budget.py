@@ -1,0 +1,49 @@
+"""The time that a learner may spend on scores, whoever asks for them.
+
+The budget is a share of the time since the first step, and every score is charged to it. One that
+can wait starts only once it is paid for, so the share holds whenever the run ends. A check of lone
+work holds up merges and cannot wait: it may overdraw the budget, and the others then wait longer.
+"""
+
+import math
+
+SCORE_SHARE = 0.04
+"""The rest of 5 % is for a score that takes longer than expected, and for checks of lone work."""
+CHECK_SHARE = SCORE_SHARE / 2
+"""The first peer checks again and again while a member trains alone. Its curve gets the rest."""
+FORWARD_SHARE = 0.5
+"""The cost of scoring a token over that of training on it. Without an adapter it is a third."""
+
+
+class ScoreBudget:
+    """`score_tokens` is the size of a score in the unit of a step's tokens. It predicts the time of
+    the first score, and each score predicts that of the next."""
+
+    def __init__(self, score_tokens: int) -> None:
+        self._score_tokens = score_tokens
+        self._first_step_at = math.inf
+        self._trained_s, self._trained_tokens = 0.0, 0
+        self._spent_s = 0.0
+        self._last_score_s: float | None = None
+
+    def add_step(self, now: float, step_s: float, tokens: int) -> None:
+        """Counts a step that has just ended."""
+        self._first_step_at = min(self._first_step_at, now - step_s)
+        self._trained_s += step_s
+        self._trained_tokens += tokens
+
+    def charge(self, seconds: float, was_scored: bool) -> None:
+        """Charges a pause. Answers, or a score that has failed, say nothing of the next score."""
+        self._spent_s += seconds
+        if was_scored:
+            self._last_score_s = seconds
+
+    def allows_score(self, now: float, count: int = 1) -> bool:
+        earned_s = SCORE_SHARE * (now - self._first_step_at)
+        return self._spent_s + count * self._expected_s <= earned_s
+
+    @property
+    def _expected_s(self) -> float:
+        if self._last_score_s is not None:
+            return self._last_score_s
+        return FORWARD_SHARE * self._score_tokens * self._trained_s / max(1, self._trained_tokens)
