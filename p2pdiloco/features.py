@@ -57,6 +57,9 @@ class Features:
     """A pretrained mixture has a balancing loss only if its config asks for the routers' logits."""
     outlasts_outages: bool
     """Nobody merges alone while the only other member is silent for a few seconds."""
+    allows_for_scores: bool
+    """Nobody merges alone while the only other member scores, and the first peer's checks of lone
+    work keep to the budget of the learner that scores for it."""
     has_one_rank: bool
     """An adapter has its rank on fused experts too, where peft doubles it for some families."""
     always_fills_links: bool
@@ -91,6 +94,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         measures_passes=protocol >= 9,
         balances_on_request=protocol >= 9,
         outlasts_outages=protocol >= 9,
+        allows_for_scores=protocol >= 9,
         has_one_rank=since("0.5"),
         always_fills_links=plans_rounds and since("0.5"),
         exports_best=since("0.5") or protocol >= 9,

@@ -52,6 +52,13 @@ class StepsDone:
 
 
 @dataclass(frozen=True, slots=True)
+class ScoringChanged:
+    """The learner has stopped for a score, of whatever model, or has finished it."""
+
+    is_scoring: bool
+
+
+@dataclass(frozen=True, slots=True)
 class BatchesSeen:
     """An attached script has begun with the batches of this digest."""
 
@@ -203,6 +210,8 @@ class ModelScored:
     failure: str = ""
     precision: str = "float32"
     """Losses of different precisions cannot be compared."""
+    interval_s: float = 0.0
+    """The time between two checks that the scorer's budget allows, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,9 +405,8 @@ class LeaveAsked:
     """The node is asked to leave the run."""
 
 
-LearnerEvent = (
-    StepsDone | BatchesSeen | LoopEnded | LearnerStarted | LearnerStopped | FragmentInstalled
-)
+ActivityEvent = StepsDone | ScoringChanged | BatchesSeen | LoopEnded
+LearnerEvent = ActivityEvent | LearnerStarted | LearnerStopped | FragmentInstalled
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed

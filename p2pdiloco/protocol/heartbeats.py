@@ -133,6 +133,7 @@ class Heartbeats:
             reading=state.reading,
             batches_tag=state.learner.batches_tag,
             is_checking=bool(state.trial.fragments),
+            is_scoring=state.now < state.learner.excused_until,
             is_resting=state.learner.is_resting,
             least_steps=state.least_steps if state.least_steps > 1 else 0,
             awaits_start=state.awaits_start,

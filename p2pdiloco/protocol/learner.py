@@ -1,7 +1,7 @@
 """Tracks the learner's versions and training, under any strategy."""
 
 from copy import deepcopy
-from math import isfinite
+from math import inf, isfinite
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner, SteerLearner
@@ -80,9 +80,23 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
         node.loss = before + LOSS_SMOOTHING * (event.loss - before)
 
 
+def scoring_changed(node: CoreState, is_scoring: bool) -> None:
+    """Asks the others to wait for a scoring learner, since a lone merge would cost it more scores.
+    They wait as long again afterwards, in which it joins the rounds that have become overdue."""
+    learner, config = node.learner, node.config
+    if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
+        return
+    if is_scoring and learner.scoring_since is None:
+        learner.scoring_since, learner.excused_until = node.now, inf
+    elif not is_scoring and learner.scoring_since is not None:
+        learner.excused_until = node.now + (node.now - learner.scoring_since)
+        learner.scoring_since, node.standstill.active_at = None, node.now
+
+
 def mark_stopped(node: CoreState, reason: str) -> None:
     node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
     node.learner.batches_tag, node.learner.at_loop_end = 0, None
+    node.learner.scoring_since, node.learner.excused_until = None, -inf
     node.note(f"the learner stopped: {reason}")
 
 

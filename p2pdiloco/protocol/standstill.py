@@ -17,9 +17,11 @@ PATIENCE_S = 60.0
 
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     """Updates whether the learner is stalled; call it after each event. `is_held` says that the
-    learner is made to wait. One that rests must still take in the merges."""
+    learner is made to wait. One that rests must still take in the merges. One that hangs in a
+    score is ended by its daemon."""
     rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
-    if is_held or rests or _shows_life(node, event):
+    is_scoring = node.learner.scoring_since is not None
+    if is_held or rests or is_scoring or _shows_life(node, event):
         node.standstill.active_at = node.now
     was_still, node.standstill.is_stalled = node.standstill.is_stalled, _stands_still(node)
     if node.standstill.is_stalled and not was_still:

@@ -201,6 +201,10 @@ class LearnerView:
     stepped_at: float = float("-inf")
     is_resting: bool = False
     """Whether it has used its `Allowance` or ended its loop, and waits for a merge."""
+    scoring_since: float | None = None
+    """When the score began that it has stopped for."""
+    excused_until: float = float("-inf")
+    """Until when heartbeats say that it scores; see `learner.scoring_changed`."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     at_loop_end: Totals | None = None

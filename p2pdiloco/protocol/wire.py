@@ -165,6 +165,8 @@ class Heartbeat:
     """A digest of an attached script's first batches. Earlier releases ignore it."""
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is checking lone work. Its heads are those that it has checked."""
+    is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """From protocol 9 on: whether the sender's learner has stopped for a score, or just had to."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has trained its share, or ended its loop. Earlier releases ignore it."""
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False

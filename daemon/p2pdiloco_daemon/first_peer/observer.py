@@ -129,6 +129,7 @@ class Observer:
         self._learner = OwnLearner(spec, options.directory, lender, threads)
         self._scorer = Scorer(self._learner.examine)
         shell.held_out_loss = self._held_out_loss
+        shell.check_interval_s = self._learner.check_interval_s
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
         return None if self.why_unscored or self._rewards else await self._scorer.measure(anchors)

@@ -18,6 +18,7 @@ from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScorerHa
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SOCKET_OWNER, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
+from p2pdiloco_daemon.learner.score_budget import CHECK_SHARE
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 RETURN_S = 30.0
@@ -57,12 +58,17 @@ class OwnLearner:
         self._node_directory = node_directory
         self._rests_until = 0.0
         self._is_busy = False
+        self._score_s = 0.0
 
     @property
     def must_wait(self) -> bool:
         """Whether a score that can wait should: the learner starts, or has no budget for it."""
         is_busy = self.presence is Presence.READY and self._is_busy
         return is_busy or self.presence is Presence.EXPECTED
+
+    def check_interval_s(self) -> float:
+        """The time between checks of lone work that the learner can afford; 0 without one."""
+        return self._score_s / CHECK_SHARE if self.presence is Presence.READY else 0.0
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
         """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
@@ -161,6 +167,8 @@ class OwnLearner:
                         if isinstance(reply, Refused):
                             raise ConnectionError(f"on this machine, {reply.reason}")
                         self._is_busy = True  # the last beat may be older than this score
+                        if request is Request.SCORE:
+                            self._score_s = reply.seconds
                         return reply
         raise ConnectionError("this machine's node ended during the score")
 

@@ -48,6 +48,7 @@ class Shell(Protocol):
     exchange: Exchange
     learner: LearnerCommands | None
     held_out_loss: HeldOutLoss
+    check_interval_s: Callable[[], float]
 
     def post(self, event: events.Event) -> None: ...
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None: ...

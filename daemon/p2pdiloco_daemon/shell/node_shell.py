@@ -67,6 +67,8 @@ class NodeShell:
         """Returns the checked credential of a peer that was admitted."""
         self.held_out_loss: HeldOutLoss = self._score_in_learner
         """A node without a learner replaces it."""
+        self.check_interval_s: Callable[[], float] = lambda: 0.0
+        """The first peer replaces it; see `events.ModelScored.interval_s`."""
         self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""

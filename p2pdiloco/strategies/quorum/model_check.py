@@ -43,7 +43,8 @@ SCORE_TRIES = 12
 LEARNER_S = 600.0
 """The same after this long without a learner at the run's end. Until then the check is put off."""
 OBSERVER_S, OBSERVER_DUTY = 30.0, 0.1
-"""The first peer's shortest interval between checks, and the most of its time that they take."""
+"""The first peer's shortest interval between checks, and the most of its time that they take,
+unless a learner's budget decides that."""
 
 
 class Stage(enum.Enum):
@@ -341,9 +342,8 @@ class ModelCheck:
         if any(
             r.busy or (r.index in self._trial.awaited and self._is_on_offer(r)) for r in lacking
         ):
-            if waited_s < min(
-                max(self._following_since - self._work_since, FOLLOW_S[0]), FOLLOW_S[1]
-            ):
+            made_s = self._following_since - self._work_since
+            if waited_s < min(max(made_s, FOLLOW_S[0]), FOLLOW_S[1]) + self._budgeted_s:
                 return
             self._refuse("it could not be fetched in time")
         elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
@@ -354,7 +354,14 @@ class ModelCheck:
     def _interval_s(self) -> float:
         """How long the first peer follows before it scores; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._makers)
-        return max(OBSERVER_S, self._score_s / OBSERVER_DUTY) if is_growing else 0.0
+        interval_s = max(OBSERVER_S, self._budgeted_s or self._score_s / OBSERVER_DUTY)
+        return interval_s if is_growing else 0.0
+
+    @property
+    def _budgeted_s(self) -> float:
+        """The interval that a lent learner allows. A fragment's first lone merge may come at any
+        time in it, so it adds to the time for fetching."""
+        return self._last_score.interval_s if self.node.config.features.allows_for_scores else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
         """Whether any member announces a better head, even one that has failed to serve it."""

@@ -7,7 +7,7 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 TURNS_SEEN = 16
 """A member that made more than half of so many merges leads only where we elect it too."""
 PATIENCE_MAX_S = 600.0
-"""The longest wait for a second member, which is that for one who is checking our lone work."""
+"""The longest wait for a second member, which is that for one who scores or checks lone work."""
 OUTAGE_S = 10.0
 """A second member is awaited for this long after its timeout. A gap of a few seconds is common at
 home, and a lone merge would cost the member several held-out scores."""
@@ -43,7 +43,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     patience_s = node.gather_s() + 2 * min(heartbeat.step_s for heartbeat in others)
     if register.version and all(h.ready and not h.step_s for h in others):
         patience_s /= 2  # they may hang, and would otherwise pass us over first
-    if any(heartbeat.is_checking for heartbeat in others):
+    if any(heartbeat.is_checking or heartbeat.is_scoring for heartbeat in others):
         patience_s = PATIENCE_MAX_S
     return node.now < register.first_try[1] + min(patience_s, PATIENCE_MAX_S)
 

@@ -46,7 +46,7 @@ class Machine:
         await self.may_end.wait()
         loss = float(anchors[1][-1])
         answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
-        return IncomingScored(loss, True, answers=answers, precision="4bit")
+        return IncomingScored(loss, True, answers=answers, precision="4bit", seconds=3.0)
 
     @asynccontextmanager
     async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
@@ -126,8 +126,9 @@ def test_scores_wait_for_the_learners_budget_unless_they_are_urgent(play: Play) 
             lender.learner.may_score = False
             await until(lambda: machine.own.must_wait)
             assert (await machine.own.examine(MODEL, ScoreOptions(is_urgent=True))).merged.loss == 2
+            assert machine.own.check_interval_s() == pytest.approx(150)
         await until(lambda: machine.own.presence is Presence.ABSENT)
-        assert not (machine.own.must_wait or machine.num_children)
+        assert not (machine.own.must_wait or machine.num_children or machine.own.check_interval_s())
 
     play(scene)
 

@@ -627,7 +627,7 @@ def timed_scene(monkeypatch: pytest.MonkeyPatch, step_s: float, score_s: float) 
         scene._speak(number)
 
     monkeypatch.setattr(FakeJudge, "score", score)
-    scene = Scene(1, look_s=0.0, score_tokens=round(2 * STEP_TOKENS * score_s / step_s))
+    scene = Scene(1, score_tokens=round(2 * STEP_TOKENS * score_s / step_s))
     scene.trainer.after_step, scene.clock.look_s = step, 0.0
     return scene
 

@@ -12,6 +12,9 @@ from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner.rollout_speed import RolloutSpeed
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.system.processes.watchdog import Activity
+
+_SCORING = Activity.SCORING.name
 
 
 class StrategyHandlers(ABC):
@@ -25,6 +28,7 @@ class StrategyHandlers(ABC):
         """By fragment, the newest snapshot that a merge may contain. Later work can be kept."""
         self._speed: RolloutSpeed | None = None
         """The speed of a learner that has waited for rollouts."""
+        self._is_scoring = False
 
     @abstractmethod
     def carry_out(self, action: actions.Action) -> None:
@@ -46,7 +50,7 @@ class StrategyHandlers(ABC):
         else:
             learner.install(p, state.version, state.anchor)
 
-    def on_learner(self, event: learners.LearnerEvent) -> None:
+    def on_learner(self, event: learners.LearnerEvent) -> None:  # noqa: C901 (one case for each)
         """Posts what the core has to know. Counters must reach it in their order."""
         post = self._shell.post
         match event:
@@ -57,6 +61,9 @@ class StrategyHandlers(ABC):
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
                 blocks = unpacked(event.blocks)
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
+            case learners.Alive(activity) if self._is_scoring != (activity == _SCORING):
+                self._is_scoring = activity == _SCORING
+                post(events.ScoringChanged(self._is_scoring))
             case learners.BatchesSeen(tag):
                 post(events.BatchesSeen(tag))
             case learners.LoopEnded():

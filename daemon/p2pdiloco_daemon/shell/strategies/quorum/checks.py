@@ -48,7 +48,10 @@ class Checks:
             self._shell.post(events.ModelScored(None, digests))
             return
         loss = measured.loss if math.isfinite(measured.loss) else math.inf
-        self._shell.post(events.ModelScored(loss, digests, precision=measured.precision))
+        scored = events.ModelScored(
+            loss, digests, precision=measured.precision, interval_s=self._shell.check_interval_s()
+        )
+        self._shell.post(scored)
 
     async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""

@@ -9,9 +9,10 @@ from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, memb
 from benchmarks.harness.virtual_swarm import Member
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.spec import SecuritySpec
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import Alive, Measured
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage import write_budget
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 
 BY_INVITE = SecuritySpec(robust=True, members_only=True, by_invite=True)
 
@@ -56,5 +57,26 @@ def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
         swarm.network.hung.clear()
         await swarm.train(30)
         assert last in witnessed("anna") & witnessed("bert")
+
+    swarm.play(scenario)
+
+
+@pytest.mark.parametrize("rules", ["0.4", "0.5"])
+def test_the_others_hear_that_a_learner_scores_in_a_new_run(tmp_path: Path, rules: str) -> None:
+    run = SCALED_RUN | {"sync": SCALED_RUN["sync"] | {"rules": rules}}
+    swarm = drifting_swarm(tmp_path, **run, security=BY_INVITE)
+
+    async def is_heard_scoring(activity: Activity) -> bool:
+        swarm.shells["anna"].strategy.on_learner(Alive(activity.name))
+        await swarm.train(5)
+        members = swarm.shells["bert"].node.state.membership.members
+        return members[swarm.peer("anna")].heartbeat.is_scoring
+
+    async def scenario() -> None:
+        swarm.start(member(swarm, "anna"), member(swarm, "bert"))
+        await swarm.train(5)
+        assert await is_heard_scoring(Activity.SCORING) == (rules == "0.5")
+        await is_heard_scoring(Activity.TRAINING)
+        assert not await is_heard_scoring(Activity.TRAINING)
 
     swarm.play(scenario)

@@ -1,0 +1,68 @@
+"""A score leads to no further scores, and the first peer's checks keep to a learner's budget."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from p2pdiloco.protocol.events import ModelScored, ScoringChanged
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.night import new_night
+from p2pdiloco.simulation.world import World
+
+
+def evening(seed: int) -> tuple[World, Machine, Machine]:
+    """The owner's node and a friend have made their first merges."""
+    world = new_night(seed, steps_s=(1.0, 1.0), run_s=2000.0)
+    own, friend, _ = world.machines.values()
+    world.start_all()
+    world.run(until=40.0)
+    return world, own, friend
+
+
+def stop_for(seconds: float, world: World, machine: Machine, scores: bool) -> None:
+    world.handle(machine, ScoringChanged(scores))
+    machine.learner.stalled += 1
+    world.run(world.now + seconds)
+    world.handle(machine, ScoringChanged(False))
+    machine.learner.stalled -= 1
+    world.training.go_on(machine)
+
+
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 24), (2, 45), (3, 90)])
+@pytest.mark.parametrize("scores", [True, False], ids=["a score", "a hang"])
+def test_nobody_merges_alone_during_a_score(seed: int, seconds: float, scores: bool) -> None:
+    world, own, _ = evening(seed)
+    before = set(world.records.values())
+    stop_for(seconds, world, own, scores)
+    world.run(world.now + 30)
+    made = set(world.records.values()) - before
+    assert any(record.witnesses for record in made)
+    if scores:
+        assert all(record.witnesses for record in made)
+    elif seconds > 30:
+        assert not all(record.witnesses for record in made)
+
+
+def test_a_learner_that_dies_in_a_score_is_not_waited_for() -> None:
+    world, own, _ = evening(1)
+    world.handle(own, ScoringChanged(True))
+    assert own.node.state.learner.excused_until > world.now
+    world.training.kill(own)
+    assert own.node.state.learner.excused_until < world.now
+
+
+def test_the_first_peer_checks_as_often_as_the_budget_allows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, _, friend = evening(1)
+    score, scored_at = world.model_checks._score, []
+
+    def in_a_learner(machine: Machine) -> ModelScored:
+        scored_at.append(world.now)
+        return replace(score(machine), interval_s=100.0)
+
+    monkeypatch.setattr(world.model_checks, "_score", in_a_learner)
+    world.leave(friend)
+    world.run(world.now + 260)
+    assert len(scored_at) == 3 and all(b - a >= 100 for a, b in pairwise(scored_at))
