@@ -51,7 +51,8 @@ WAITING_MAX = 32
 REFRESH_S = 5.0
 """The shortest time between policy updates, each of which clears the KV cache."""
 REFRESH_SHARE_MAX = 0.05
-"""The fraction of time that policy updates may take."""
+"""The fraction of time that updates of all weights may take. An adapter's is slow only when the
+machine stalls, so it earns no longer pause."""
 POLL_S = 0.5
 """The interval between checks for a newer policy."""
 RL_POLL_S = 0.1
@@ -238,23 +239,22 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         """Installs the newest policy, at a limited rate."""
         self._installed, self._is_installing = asyncio.Queue(), False
         served: Policy | None = None
-        is_rl = self._options.spec.rl is not None
-        poll_s = RL_POLL_S if is_rl else POLL_S
-        await asyncio.sleep(self._rests_until - asyncio.get_running_loop().time())
+        spec, loop = self._options.spec, asyncio.get_running_loop()
+        await asyncio.sleep(self._rests_until - loop.time())
         while True:
             policy = self._options.newest() if child.is_ready else None
-            pause_s = poll_s
+            started, pause_s = loop.time(), RL_POLL_S if spec.rl else POLL_S
             if policy is not None and (served is None or not policy.is_same(served)):
                 self._invalidate_on_fork(policy)
-                loop = asyncio.get_running_loop()
                 await loop.run_in_executor(self._executor, self._copy, policy)
                 child.send(InstallWeights(policy.version))
                 self._is_installing = True
                 installed = await self._installed.get()
                 self._is_installing = False
                 served = self._policy = policy
-                if not is_rl:
-                    pause_s = max(REFRESH_S, installed.seconds / REFRESH_SHARE_MAX)
+                if not spec.rl:
+                    earned_s = 0.0 if spec.adapter else installed.seconds / REFRESH_SHARE_MAX
+                    pause_s = started + max(REFRESH_S, earned_s) - loop.time()
             await asyncio.sleep(pause_s)
 
     def _invalidate_on_fork(self, policy: Policy) -> None:

@@ -1,10 +1,10 @@
-"""What is held of turns as policies follow each other, with a worker that installs them at once."""
+"""Policies follow each other in a mock worker: when it gets them, and what is held of turns."""
 
 import asyncio
 import os
 from array import array
 from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import cast
@@ -12,8 +12,9 @@ from typing import cast
 import numpy as np
 import pytest
 
+from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import AdapterSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
 from p2pdiloco_daemon.rl.worker.messages import (
@@ -25,7 +26,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Speeds,
     TurnPlayed,
 )
-from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutOptions, Rollouts
+from p2pdiloco_daemon.rl.worker.worker import REFRESH_S, Policy, RolloutOptions, Rollouts
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
@@ -37,11 +38,12 @@ TURN = TurnId(3, 0, 0)
 class Worker:
     """`newest` is what it is to be given."""
 
-    def __init__(self, executor: ThreadPoolExecutor, memory: int) -> None:
+    def __init__(self, executor: Executor, memory: int, spec: RunSpec = SPEC) -> None:
         self.newest = policy(TURN.step)
-        self.num_installed = 0
+        self.swap_s = self.calibration_s = 0.0
+        self.installed: list[int] = []
         options = RolloutOptions(
-            spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: self.newest
+            spec=spec, run_id="run", fragments=FRAGMENTS, newest=lambda: self.newest
         )
         self.rollouts = Rollouts(options, lambda _: None, executor, memory)
         child = SimpleNamespace(is_ready=True, num_unsent=0, send=self._send)
@@ -72,12 +74,15 @@ class Worker:
     def _send(self, command: Command) -> None:
         match command:
             case InstallWeights(version):
-                self._answer(Installed(version, 0.0))
+                self._answer(Installed(version, self.swap_s))
             case Play(number, _, _, turn, _):
                 self._answer(TurnPlayed(number, turn + 1, False, 9, 0, b"episode"))
 
     def _answer(self, message: Message) -> None:
         async def answer() -> None:
+            if isinstance(message, Installed):
+                await asyncio.sleep(self.swap_s + (0 if self.installed else self.calibration_s))
+                self.installed.append(message.version)
             await self.rollouts._deliver(self._child, message)
             if isinstance(message, Installed):
                 self._more.set()
@@ -118,3 +123,31 @@ def test_turns_are_held_as_long_as_their_policy_and_not_its_version(memory: int)
                 await scenario(Worker(executor, memory))
 
     asyncio.run(main())
+
+
+def serving_gaps(memory: int, adapter: AdapterSpec | None, calibration_s: float) -> list[float]:
+    """The virtual seconds between installs that take 2 s, with a merge always waiting."""
+    spec = RunSpec(name="served", model=ModelSpec(checkpoint="base"), adapter=adapter)
+
+    async def main() -> list[float]:
+        loop, times = asyncio.get_running_loop(), []
+        worker = Worker(VirtualExecutor(loop), memory, spec)
+        worker.swap_s, worker.calibration_s = 2.0, calibration_s
+        async with worker.living():
+            for version in range(4, 7):
+                times.append(loop.time())
+                worker.newest = policy(version)
+                await worker.installs()
+        assert worker.installed == [3, 4, 5, 6]
+        return list(np.diff([*times, loop.time()]))
+
+    return run_virtual(main())
+
+
+def test_a_slow_install_delays_the_next_only_if_it_is_of_all_weights(memory: int) -> None:
+    assert serving_gaps(memory, AdapterSpec(), 0) == pytest.approx([REFRESH_S] * 3)
+    assert serving_gaps(memory, None, 0) == pytest.approx([40] * 3)
+
+
+def test_what_was_merged_during_the_calibration_is_installed_at_once(memory: int) -> None:
+    assert serving_gaps(memory, AdapterSpec(), 60) == pytest.approx([2, REFRESH_S, REFRESH_S])
