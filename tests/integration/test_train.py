@@ -6,6 +6,7 @@ import pty
 import re
 import signal
 import subprocess
+import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from benchmarks.harness.daemons import (
 )
 from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.status.api_routes import CHAT_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
 
@@ -57,7 +59,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         before = killed.until("merges", lambda status: status["completion"]["tokens_merged"])
         killed.kill()
 
-        owner = started(stack, tmp_path, "again", words)
+        owner = started(stack, tmp_path, "again", [*words, "--rollouts"])
         again = read_invite(owner.line_starting(PREFIX))
         assert again.bootstraps == read_invite(invite).bootstraps
         wait_until("the killed command's children to end", killed.left_nothing)
@@ -66,6 +68,9 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         assert {each["invite_name"] for each in status["overview"]["accounts"]} == {"owner", "Anna"}
         weights = Path(status["directory"]) / "run-files/base/model.safetensors"
         assert weights.stat().st_nlink == 2, "the owner's node shares the first peer's base"
+        old = answer_beyond(owner, 0)
+        new = answer_beyond(owner, old["policy_versions"][0])
+        assert new["logprobs"] != old["logprobs"], "the page's API follows the adapter"
         assert main(["finish", "--dir", status["directory"]]) == 0
         owner.children()
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
@@ -77,6 +82,21 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
     assert ours.read_bytes() == hers.read_bytes()
+
+
+def answer_beyond(owner: PagedDaemon, version: int) -> JsonObject:
+    """Waits until the page shows a later version, and returns one seeded token."""
+    owner.until(
+        "a newer policy", lambda s: ((s["rollouts"] or {}).get("policy_version") or 0) > version
+    )
+    question = {"messages": [{"role": "user", "content": "1 + 1?"}], "max_tokens": 1}
+    body = json.dumps(question | {"seed": 0, "logprobs": True}).encode()
+    asked = urllib.request.Request(
+        owner.page + CHAT_PATH, body, {"Content-Type": "application/json"}
+    )
+    choice: JsonObject = json.loads(owner.ask(asked))["choices"][0]
+    assert choice["policy_versions"][0] > version
+    return choice
 
 
 def others(status: JsonObject) -> list[JsonObject]:

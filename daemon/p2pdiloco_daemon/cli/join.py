@@ -93,7 +93,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     _add_network_options(parser)
     add_limit_flags(parser)
-    _add_serving_options(parser)
+    add_serving_options(parser)
     add_device_options(parser)
     _add_file_options(parser)
     add_fit_options(parser)
@@ -153,15 +153,15 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_serving_options(parser: argparse.ArgumentParser) -> None:
+def add_serving_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("generating text")
     group.add_argument(
         "--rollouts",
         action="store_true",
         help="answer OpenAI's API (/v1/chat/completions, /v1/completions) on the port of the "
-        "status page, and of the other nodes, "
-        "with the model as it is trained (takes memory for a second copy, as every node of a run "
-        "that learns from rollouts does in any case)",
+        "status page, and of the other nodes, with the newest merge, and show a chat box on the "
+        "page (takes memory for a second copy of the model, except for a bf16 base on a CPU; a "
+        "node of an rl run has that copy anyway)",
     )
     group.add_argument(
         "--rollout-backend",

@@ -101,6 +101,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
     add_limit_flags(parser)
+    join.add_serving_options(parser)
     join.add_device_options(parser)
     join.add_fit_options(parser)
 

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.limits.resources import require_resources_to_follow
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.peers.network import running_network
+from p2pdiloco_daemon.rl.openai.routes import forward
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
@@ -59,7 +60,7 @@ async def _serve(
         if reason:
             duties = messages.not_following(reason)
         else:
-            peer.status.page_url = page_url = await _open_page(peer, stack)
+            peer.status.page_url = page_url = await _open_page(peer, stack, lambda: observer)
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
         if options.patience and (observer is None or observer.why_unscored):
@@ -161,12 +162,19 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
         )
 
 
-async def _open_page(peer: FirstPeer, stack: AsyncExitStack) -> str:
+async def _open_page(
+    peer: FirstPeer, stack: AsyncExitStack, observer: Callable[[], Observer | None]
+) -> str:
+    def node_url() -> str | None:
+        return found.own.news.page_url if (found := observer()) else None
+
+    complete = partial(forward, node_url) if peer.options.exports else None
+    app = partial(build_app, peer.status.build, complete=complete)
     *preferred, last = peer.options.status_ports
     for port in preferred:
         with suppress(UserError):  # the welcome names the port that was taken instead
-            return await stack.enter_async_context(serving_page(build_app(peer.status.build), port))
-    return await stack.enter_async_context(serving_page(build_app(peer.status.build), last))
+            return await stack.enter_async_context(serving_page(app(), port))
+    return await stack.enter_async_context(serving_page(app(), last))
 
 
 async def _on_the_network(

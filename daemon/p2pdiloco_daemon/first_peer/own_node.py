@@ -53,6 +53,7 @@ async def run_own_node(
             code = await _exit_code(node)
         finally:
             await _stop(node)
+        on_news(NodeNews())
         if code >= 0:
             return (node.error or node.last_line) if code else None
         logger.warning("this machine's node was killed by signal %d", -code)

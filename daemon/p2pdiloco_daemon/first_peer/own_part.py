@@ -71,7 +71,6 @@ class OwnPart:
             observer.own.take(news, observer.shell.node.strategy.tokens_merged)
 
         problem = await run_own_node(peer, self.directory, self.words, on_news)
-        on_news(NodeNews())
         if problem and self.insists:
             raise UserError(f"this machine cannot train: {problem}")
         if problem:

@@ -111,6 +111,8 @@ class Reporter:
         status, state, learner = self._with_core(status, started), self.node.state, self.learner
         if self.owner_view:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
+            if served := self.owner_view.own.news.rollouts:
+                status = replace(status, rollouts=view.Rollouts(**served))
         if rollouts := self._rollouts():
             shares, episodes = rollouts
             status = replace(

@@ -10,7 +10,10 @@ COMPLETIONS_PATH = "/v1/completions"
 CHAT_PATH = "/v1/chat/completions"
 MODELS_PATH = "/v1/models"
 
-NO_WORKER = "this node generates no text; start it again with `p2pdiloco join --rollouts`"
+NO_WORKER = (
+    "this node generates no text; start it again with `p2pdiloco join --rollouts`, or add that "
+    "option to `train`"
+)
 
 
 def add_api(router: web.UrlDispatcher, handler: Handler) -> None:

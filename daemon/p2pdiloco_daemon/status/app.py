@@ -2,8 +2,9 @@
 
 Only the person at this machine is meant to read it, so it is guarded against the two ways in which
 a web page from elsewhere reaches a loopback port: every request must name a loopback host (DNS
-rebinding), and those that act need a header that a foreign page cannot send unasked (cross-site
-requests). The page itself loads nothing from elsewhere and writes only text into its document.
+rebinding), and a POST needs a header or content type that a foreign page cannot send unasked, and
+must not name another site as its origin (cross-site requests). The page itself loads nothing from
+elsewhere and writes only text into its document.
 """
 
 import asyncio
@@ -226,10 +227,12 @@ class _EventStreams:
 
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuses hosts other than loopback, and turns the router's errors into JSON."""
+    """Refuses other hosts and other sites, and turns the router's errors into JSON."""
     refuse = _api_error if request.path.startswith(API_PREFIX) else _error
     if not _is_loopback(request.headers.get("Host", "")):
         return refuse(403, "this page answers only to 127.0.0.1, localhost and [::1]")
+    if request.method == "POST" and _is_from_other_site(request):
+        return refuse(403, "this page takes no requests from other sites")
     if request.transport is None:
         raise ConnectionResetError("the client disconnected")
     try:
@@ -252,6 +255,13 @@ def _is_loopback(host: str) -> bool:
     if not colon or not port.isdecimal():
         name = host.lower()
     return name in LOOPBACK_NAMES
+
+
+def _is_from_other_site(request: web.Request) -> bool:
+    """Behind a proxy that rewrites Host, only the browser knows the page's own origin."""
+    scheme, _, host = request.headers.get("Origin", "").lower().partition("://")
+    is_own = host == request.host.lower() or request.headers.get("Sec-Fetch-Site") == "same-origin"
+    return scheme in ("http", "https") and not is_own
 
 
 async def _add_security_headers(_request: web.Request, response: web.StreamResponse) -> None:

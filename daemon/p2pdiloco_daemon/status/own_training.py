@@ -4,6 +4,7 @@ import math
 from typing import NamedTuple
 
 from p2pdiloco_daemon.status.curve import Curve
+from p2pdiloco_daemon.status.figures import JsonObject
 
 
 class NodeNews(NamedTuple):
@@ -14,6 +15,9 @@ class NodeNews(NamedTuple):
     is_training: bool = False
     loss: float | None = None
     """That of its last steps."""
+    page_url: str | None = None
+    rollouts: JsonObject | None = None
+    """That section of its status, without the error, which could overflow an event."""
 
 
 class OwnTraining:

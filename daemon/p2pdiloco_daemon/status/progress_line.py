@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Callable, Iterator
+from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration
 from p2pdiloco_daemon.status.figures import plural
@@ -70,16 +71,24 @@ async def show_progress(
 
 
 async def send_losses(read_status: Callable[[], Status]) -> None:
-    """Tells a supervisor the problems, and the loss for its own line and page."""
+    """Tells a supervisor the problems, and the news for its own line and page."""
     sent, problems = "", ProblemLog()
-    while True:
-        await asyncio.sleep(LOOK_S)
-        problems.look(status := read_status())
-        labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
-        loss = status.loss_curve[-1][1] if status.loss_curve and not status.learning else None
-        news = NodeNews(", ".join([*labels, *losses_of(status)]), _is_at_work(status), loss)
-        if sent != (sent := json.dumps(news)):
-            send_event("loss", sent)
+    try:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            problems.look(status := read_status())
+            if sent != (sent := json.dumps(_news_of(status))):
+                send_event("loss", sent)
+    finally:  # a paused node sends nothing
+        send_event("loss", json.dumps(NodeNews()))
+
+
+def _news_of(status: Status) -> NodeNews:
+    labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
+    loss = status.loss_curve[-1][1] if status.loss_curve and not status.learning else None
+    rollouts = asdict(status.rollouts) | {"last_error": None} if status.rollouts else None
+    words = ", ".join([*labels, *losses_of(status)])
+    return NodeNews(words, _is_at_work(status), loss, status.page_url, rollouts)
 
 
 def line_of(status: Status, own_loss: str = "") -> str:

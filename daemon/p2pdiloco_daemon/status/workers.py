@@ -171,7 +171,8 @@ class Dispatching:
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """The text that this node generates for others; None for a node that generates none."""
+    """The text that this node generates for others; None for a node that generates none. The first
+    peer of `train` repeats that of its own node."""
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[

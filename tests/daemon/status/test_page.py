@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -20,11 +20,14 @@ from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, load_record
+from p2pdiloco_daemon.rl.openai.routes import Completions, forward
+from p2pdiloco_daemon.rl.worker.messages import Finished
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
 from tests.daemon.node.test_run_status import first_peer
+from tests.daemon.rl.openai.test_routes import Worker, node_page, part
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
 from tests.daemon.status.test_view import status
@@ -39,6 +42,8 @@ class Served:
         self.directory, self.shown, self.url = directory, shown, ""
         self.num_reads = 0
         self.goes_on = False
+        self.completions = Completions()
+        self._node_url: str | None = None
         self.control = Controller(directory, ControlState(), Machine(16 << 30, 8))
         self.loop = asyncio.new_event_loop()
         self._port = 0
@@ -51,13 +56,26 @@ class Served:
 
     def start(self) -> None:
         app = build_app(
-            self.read, act=self.control.act, goes_on=lambda: self.goes_on, event_interval_s=0.3
+            self.read,
+            act=self.control.act,
+            complete=self._complete,
+            goes_on=lambda: self.goes_on,
+            event_interval_s=0.3,
         )
         self.url = self._run(self._page.enter_async_context(serving_page(app, self._port)))
         self._port = int(self.url.rstrip("/").rpartition(":")[2])
 
     def stop(self) -> None:
         self._run(self._page.aclose())
+
+    def forward_to(self, worker: Worker) -> None:
+        """As the first peer of `train` does, to a node with this worker."""
+        self._node_url = self._run(self._page.enter_async_context(node_page(worker)))
+
+    async def _complete(self, request):
+        if self._node_url:
+            return await forward(lambda: self._node_url, request)
+        return await self.completions.handle(request)
 
     def ask(self, action: str, **fields: str) -> None:
         """As a command in a terminal would."""
@@ -343,6 +361,50 @@ def test_the_page_of_train_shows_the_training_while_its_node_trains(
     own.take(NodeNews("paused", False, 1.5), 1000)
     shows(page, node, reporter.status())
     expect(page.locator("#state")).to_have_text("Following")
+
+
+def say(page: Page, text: str) -> None:
+    expect(button(page, "Send")).to_be_enabled()
+    page.get_by_label("Your text").fill(text)
+    page.keyboard.press("Enter")
+
+
+def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node: Served) -> None:
+    worker = Worker(part(MARKUP, 1, 2), part("!", 3, version=5), Finished(1, "stop", 2))
+    node.completions.rollouts = worker
+    served = view.Rollouts(state=view.RolloutState.SERVING, policy_version=5)
+    shows(page, node, replace(status(), run=replace(status().run, task="chat"), rollouts=served))
+    expect(page.locator("#trial-sum")).to_have_text("version 5")
+    say(page, MARKUP)
+    expect(page.locator("#trial-log dd")).to_have_text([MARKUP, f"{MARKUP}!"])
+    expect(page.locator("#trial-log dd *")).to_have_count(0)
+    expect(page.locator("#trial-log small")).to_have_text("v4\N{EN DASH}5")
+    expect(page.locator("#trial-note")).to_have_text("3 tokens")
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served) -> None:
+    reporter = first_peer().reporter
+
+    def tell(news: NodeNews) -> None:
+        reporter.owner_view.own.take(news, 0)
+        shown = reporter.status()
+        shows(page, node, replace(shown, run=replace(shown.run, task="chat")))
+
+    node.forward_to(worker := Worker(part("Hello", 1), Finished(1, "stop", 2)))
+    tell(NodeNews(is_training=True))
+    expect(page.locator("#trial-card")).to_be_hidden()
+    tell(NodeNews(rollouts=asdict(view.Rollouts())))
+    expect(page.locator("#trial-why")).to_contain_text("is starting")
+    tell(NodeNews(rollouts={"state": "serving", "policy_version": 4}))
+    expect(page.locator("#trial-sum")).to_have_text("version 4")
+    say(page, "Hi")
+    expect(page.locator("#trial-log small")).to_have_text("v4")
+    say(page, "Again")
+    expect(page.locator("#trial-log dd")).to_have_text(["Hi", "Hello", "Again", "Hello"])
+    assert "Hello" in repr(worker.questions[1])
+    tell(NodeNews())
+    expect(page.locator("#trial-card")).to_be_hidden()
 
 
 def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Served) -> None:

@@ -1,6 +1,7 @@
 """The line that a member and the first peer keep in their terminal or log."""
 
 import asyncio
+import json
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -9,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status import progress_line, view, whole_run
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import line_of, send_losses, show_progress
@@ -104,6 +105,18 @@ def test_a_log_gets_news_soon_and_figures_twice_a_minute(caplog: pytest.LogCaptu
 
 def test_a_log_gets_no_line_twice(caplog: pytest.LogCaptureFixture) -> None:
     assert logged(caplog, lambda _: waiting()) == ["Waiting for bob."]
+
+
+def test_a_supervisor_hears_what_a_node_serves_until_that_stops(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent: list[str] = []
+    monkeypatch.setattr(progress_line, "send_event", lambda _, text: sent.append(text))
+    served = view.Rollouts(policy_version=3, last_error="long" * 5000)
+    logged(caplog, lambda _: member(rollouts=served, page_url="page"), send_losses)
+    news, last = (NodeNews(*json.loads(each)) for each in sent)
+    assert view.Rollouts(**news.rollouts) == replace(served, last_error=None)
+    assert news.page_url == "page" and last == NodeNews()
 
 
 @pytest.mark.parametrize("tell", [show_progress, send_losses])

@@ -15,9 +15,11 @@ import asyncio
 import json
 import secrets
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 
+import aiohttp
 from aiohttp import web
 from pydantic import ValidationError
 
@@ -36,8 +38,11 @@ READ_TIMEOUT_S = 30.0
 WRITE_TIMEOUT_S = 10.0
 """A client that reads nothing for this long is disconnected."""
 RETRY_AFTER_S = 2
+FORWARD_TIMEOUT = aiohttp.ClientTimeout(sock_connect=10.0, sock_read=3600.0)
+"""An answer that is not streamed is silent until it is whole."""
 
 _STARTING = "the node is starting; ask again in some seconds"
+_NO_NODE = "this machine's node is starting or paused, or has ended"
 
 
 class Unanswered(Exception):
@@ -50,7 +55,7 @@ class Unanswered(Exception):
 
 
 class ClientGone(Exception):
-    """The client has disconnected or stopped reading."""
+    """The client has disconnected or stopped reading, or its answer has broken off."""
 
 
 class Completions:
@@ -65,17 +70,7 @@ class Completions:
         self._created = int(time.time())
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        try:
-            if request.path.startswith(MODELS_PATH):
-                return web.json_response(self._models(request))
-            return await self._answer(request, await _read(request))
-        except Unanswered as error:
-            headers = {"Retry-After": str(RETRY_AFTER_S)} if error.status == 503 else None
-            return web.json_response(error.document, status=error.status, headers=headers)
-        except ClientGone:
-            if request.transport is not None:  # It may be connected but not reading.
-                request.transport.abort()
-            return web.Response(status=499, reason="Client Closed Request")
+        return await _or_error(request, self._answer(request))
 
     def _worker(self) -> Rollouts:
         if self.rollouts is None:
@@ -95,10 +90,10 @@ class Completions:
         }
         return model if "model" in request.match_info else {"object": "list", "data": [model]}
 
-    async def _answer(
-        self, request: web.Request, body: CompletionRequest | ChatRequest
-    ) -> web.StreamResponse:
-        worker = self._worker()
+    async def _answer(self, request: web.Request) -> web.StreamResponse:
+        if request.path.startswith(MODELS_PATH):
+            return web.json_response(self._models(request))
+        body, worker = await _read(request), self._worker()
         seed = secrets.randbits(63) if body.seed is None else body.seed
         reply = (
             ChatReply(body, self.model, seed)
@@ -121,20 +116,77 @@ class Completions:
             return web.json_response(reply.document())
 
 
+async def forward(node_url: Callable[[], str | None], request: web.Request) -> web.StreamResponse:
+    """Has the node with this status page answer, so that the first peer loads no model."""
+    return await _or_error(request, _forward(request, node_url()))
+
+
+async def _forward(request: web.Request, node_url: str | None) -> web.StreamResponse:
+    body = await _body(request) if request.method == "POST" else None
+    if node_url is None:
+        raise Unanswered(503, _NO_NODE)
+    relaying = asyncio.create_task(_relay(request, node_url + request.raw_path[1:], body))
+    try:
+        while _is_connected(request):
+            if (await asyncio.wait((relaying,), timeout=POLL_S))[0]:
+                return relaying.result()
+        raise ClientGone
+    finally:
+        relaying.cancel()
+
+
+async def _relay(request: web.Request, url: str, body: bytes | None) -> web.StreamResponse:
+    response, headers = web.StreamResponse(), _passed_on(request.headers)
+    ask = partial(aiohttp.request, allow_redirects=False, timeout=FORWARD_TIMEOUT)
+    try:
+        async with ask(request.method, url, data=body, headers=headers) as answer:
+            response = web.StreamResponse(status=answer.status, headers=_passed_on(answer.headers))
+            await response.prepare(request)
+            async for chunk in answer.content.iter_any():
+                await _flush(response.write(chunk))
+    except (aiohttp.ClientError, OSError) as error:
+        raise (ClientGone() if response.prepared else Unanswered(503, _NO_NODE)) from error
+    await _flush(response.write_eof())
+    return response
+
+
+def _passed_on(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: headers[name] for name in ("Content-Type", "Retry-After") if name in headers}
+
+
+async def _or_error(
+    request: web.Request, answering: Awaitable[web.StreamResponse]
+) -> web.StreamResponse:
+    try:
+        return await answering
+    except Unanswered as error:
+        headers = {"Retry-After": str(RETRY_AFTER_S)} if error.status == 503 else None
+        return web.json_response(error.document, status=error.status, headers=headers)
+    except ClientGone:
+        if request.transport is not None:  # It may be connected but not reading.
+            request.transport.abort()
+        return web.Response(status=499, reason="Client Closed Request")
+
+
 async def _read(request: web.Request) -> CompletionRequest | ChatRequest:
-    if request.content_type != "application/json":
-        raise Unanswered(415, "send the question as application/json")
     form = ChatRequest if request.path == CHAT_PATH else CompletionRequest
     try:
+        return form.model_validate_json(await _body(request))
+    except ValidationError as error:
+        raise Unanswered(400, *form.explain(error)) from error
+
+
+async def _body(request: web.Request) -> bytes:
+    if request.content_type != "application/json":
+        raise Unanswered(415, "send the question as application/json")
+    try:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            return form.model_validate_json(await request.read())
+            return await request.read()
     except TimeoutError as error:
         late = f"the question did not arrive within {READ_TIMEOUT_S:.0f} s"
         raise Unanswered(408, late) from error
     except web.HTTPRequestEntityTooLarge as error:
         raise Unanswered(413, error.text or "the question is too large") from error
-    except ValidationError as error:
-        raise Unanswered(400, *form.explain(error)) from error
 
 
 async def _stream(
@@ -173,7 +225,7 @@ async def _flush(sending: Awaitable[None]) -> None:
 
 async def _next(request: web.Request, answer: Answer) -> Progressed | Finished:
     """Waits for the next event, or raises ClientGone or Unanswered."""
-    while request.transport is not None and not request.transport.is_closing():
+    while _is_connected(request):
         try:
             async with asyncio.timeout(POLL_S):
                 event = await answer.get()
@@ -185,3 +237,7 @@ async def _next(request: web.Request, answer: Answer) -> Progressed | Finished:
             raise Unanswered(503, f"{event.reason}; it is started again: ask again in some seconds")
         return event
     raise ClientGone
+
+
+def _is_connected(request: web.Request) -> bool:
+    return request.transport is not None and not request.transport.is_closing()

@@ -1,7 +1,7 @@
 // The box in which a person tries the model: a chat if it has a template, else a continuation.
 // What the model writes enters as text nodes only.
 
-import { plural, byId, el, setText } from "./text.js";
+import { plural, byId, el, setText, whole } from "./text.js";
 
 const ANSWER_TOKENS = 256;
 const TEMPERATURE = 0.7;
@@ -28,8 +28,9 @@ export const trial = {
   },
 
   show({ rollouts, learning, run, overview }) {
-    byId("trial-card").hidden = Boolean(overview) || !run.task || ["vision", "script"].includes(run.task);
+    byId("trial-card").hidden = Boolean(overview && !rollouts) || !run.task || ["vision", "script"].includes(run.task);
     this.isServing = rollouts?.state === "serving";
+    setText("trial-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
     if (!rollouts) this.model = null;
     if (this.isServing && !this.model) this.look();
     const hasWorker = Boolean(rollouts || learning);
@@ -83,13 +84,13 @@ export const trial = {
     if (!chats) this.clear();
     const { messages } = this;
     const asked = { role: "user", content: text };
-    const answer = new Text();
+    const [answer, version] = [new Text(), el("small", "")];
     const rows = chats
-      ? [el("dt", "", "You"), el("dd", "read", text), el("dt", "", "Model"), el("dd", "written", answer)]
-      : [el("dt", "", "Text"), el("dd", "read", text, el("span", "written", answer))];
+      ? [el("dt", "", "You"), el("dd", "read", text), el("dt", "", "Model", version), el("dd", "written", answer)]
+      : [el("dt", "", "Text", version), el("dd", "read", text, el("span", "written", answer))];
     byId("trial-log").append(...rows);
     if (chats) byId("trial-text").value = "";
-    await this.stream(chats ? { messages: [...messages, asked] } : { prompt: text }, answer);
+    await this.stream(chats ? { messages: [...messages, asked] } : { prompt: text }, answer, version);
     if (answer.data) {
       messages.push(asked, { role: "assistant", content: answer.data });
     } else {
@@ -99,7 +100,8 @@ export const trial = {
     this.draw();
   },
 
-  async stream(question, answer) {
+  async stream(question, answer, version) {
+    const versions = [];
     this.running = new AbortController();
     this.tell("Writing…");
     this.draw();
@@ -112,6 +114,8 @@ export const trial = {
       });
       for await (const { choices: [choice], usage } of events(response)) {
         answer.appendData(choice.text ?? choice.delta.content);
+        versions.push(...choice.policy_versions);
+        if (versions.length) version.textContent = `v${[...new Set([versions[0], versions.at(-1)])].join("–")}`;
         byId("trial-log").scrollTop = byId("trial-log").scrollHeight;
         const cut = choice.finish_reason === "length" ? ", cut at the limit" : "";
         if (usage) this.tell(`${plural(usage.completion_tokens, "token")}${cut}`);

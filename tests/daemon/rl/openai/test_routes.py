@@ -4,7 +4,8 @@ import asyncio
 import json
 from array import array
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import cast
 
 import aiohttp
@@ -14,12 +15,13 @@ from yarl import URL
 
 from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_daemon.rl.openai import routes
-from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.rl.openai.routes import Completions, forward
 from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
 from p2pdiloco_daemon.rl.worker.messages import Finished, Progressed, RequestRefused
 from p2pdiloco_daemon.rl.worker.worker import Answer, AnswerEvent, Died, Question, Rollouts
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH, MODELS_PATH, add_api
-from p2pdiloco_daemon.status.app import BODY_BYTES_MAX
+from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, build_app, serving_page
+from tests.daemon.status.test_view import status as any_status
 
 
 def part(text: str, *tokens: int, version: int = 4) -> Progressed:
@@ -38,17 +40,20 @@ ANSWER = (part("In the ", 1, 2), part("beginning", 3, version=5), Finished(1, "l
 class Worker:
     """Answers every question with the same events."""
 
+    chats = True
+
     def __init__(self, *events: AnswerEvent, is_busy: bool = False) -> None:
         self._events = events
         self._is_busy = is_busy
         self.questions: list[Question] = []
-        self.left = asyncio.Event()
+        self.asked, self.left = asyncio.Event(), asyncio.Event()
 
     @contextmanager
     def answering(self, question: Question) -> Iterator[Answer]:
         if self._is_busy:
             raise RolloutsBusy("64 requests are in work; ask again later")
         self.questions.append(question)
+        self.asked.set()
         answer = Answer()
         for event in self._events:
             answer.put_nowait(event)
@@ -69,6 +74,22 @@ async def asking(worker: Worker | None) -> AsyncIterator[aiohttp.ClientSession]:
         serving_on_tcp(app) as url,
         aiohttp.ClientSession(url, timeout=timeout) as session,
     ):
+        yield session
+
+
+@asynccontextmanager
+async def node_page(worker: Worker) -> AsyncIterator[str]:
+    dialect = Completions()
+    dialect.rollouts, dialect.model = cast("Rollouts", worker), "kjv"
+    async with serving_page(build_app(any_status, complete=dialect.handle), 0) as url:
+        yield url
+
+
+@asynccontextmanager
+async def asking_train(node_url: str | None) -> AsyncIterator[aiohttp.ClientSession]:
+    """Asks the page of a first peer whose own node has this one."""
+    app = build_app(any_status, complete=partial(forward, lambda: node_url))
+    async with serving_page(app, 0) as url, aiohttp.ClientSession(url) as session:
         yield session
 
 
@@ -298,5 +319,96 @@ def test_a_node_without_a_worker_says_how_to_get_one() -> None:
         ):
             assert response.status == 404
             assert "join --rollouts" in (await response.json())["error"]["message"]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("worker", "prompt", "status", "text"),
+    [
+        (Worker(*ANSWER), "In", 200, '"text": "In the beginning"'),
+        (Worker(*ANSWER), None, 400, '"param": "prompt"'),
+        (Worker(*ANSWER), "x" * BODY_BYTES_MAX, 413, '"code": 413'),
+        (Worker(is_busy=True), "In", 503, "64 requests"),
+    ],
+    ids=["answer", "invalid", "large", "busy"],
+)
+def test_the_page_of_train_answers_as_its_node_does(
+    worker: Worker, prompt: str | None, status: int, text: str
+) -> None:
+    async def run() -> None:
+        async with (
+            node_page(worker) as url,
+            asking_train(url) as session,
+            session.post(COMPLETIONS_PATH, json={"prompt": prompt}) as response,
+        ):
+            assert (response.status, response.content_type) == (status, "application/json")
+            assert text in await response.text()
+            assert ("Retry-After" in response.headers) == (status == 503)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_client_that_leaves_the_page_of_train_cancels_the_answer(streams: bool) -> None:
+    async def run() -> None:
+        worker = Worker(part("In", 1))
+        async with node_page(worker) as url, asking_train(url) as session, asyncio.timeout(300):
+            body = {"prompt": "In", "stream": streams}
+            posting = asyncio.ensure_future(session.post(COMPLETIONS_PATH, json=body))
+            await worker.asked.wait()
+            if streams:
+                response = await posting
+                assert b'"text":"In"' in await response.content.readline()
+                response.close()
+            posting.cancel()
+            await worker.left.wait()
+
+    asyncio.run(run())
+
+
+def test_a_node_that_ends_breaks_off_its_stream_and_is_then_missed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("p2pdiloco_daemon.status.app.SHUTDOWN_TIMEOUT_S", 0.01)
+
+    async def run() -> None:
+        node = AsyncExitStack()
+        url = await node.enter_async_context(node_page(Worker(part("In", 1))))
+        async with asking_train(url) as session, asking_train(None) as without_node:
+            body = {"prompt": "In", "stream": True}
+            async with node:
+                begun = await session.post(COMPLETIONS_PATH, json=body)
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await begun.read()
+            for each in (session, without_node):
+                async with each.get(MODELS_PATH) as response:
+                    assert response.status == 503 and "has ended" in await response.text()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("through_train", [False, True])
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Origin": "https://other.example"}, 403),
+        ({"Origin": "http://localhost:1", "Sec-Fetch-Site": "same-site"}, 403),
+        ({"Host": "other.example", "Origin": "http://other.example"}, 403),
+        ({"Origin": "null", "Content-Type": "text/plain"}, 415),
+        ({"Content-Type": "application/x-www-form-urlencoded"}, 415),
+        ({"Host": "localhost:1", "Origin": "http://localhost:1"}, 200),
+        ({"Origin": "https://proxy.example", "Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Origin": "app://desktop"}, 200),
+    ],
+)
+def test_no_other_site_can_ask(headers: dict[str, str], status: int, through_train: bool) -> None:
+    async def run() -> None:
+        async with (
+            node_page(worker := Worker(*ANSWER)) as url,
+            asking_train(url) if through_train else aiohttp.ClientSession(url) as session,
+            session.post(COMPLETIONS_PATH, json={"prompt": "In"}, headers=headers) as response,
+        ):
+            assert (response.status, bool(worker.questions)) == (status, status == 200)
 
     asyncio.run(run())
