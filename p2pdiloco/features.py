@@ -66,6 +66,8 @@ class Features:
     """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
     exports_best: bool
     """An earlier model with a clearly lower held-out loss is exported in place of the final one."""
+    seeds_tasks: bool
+    """In rl, tasks and sampling noise follow from the seed, and not from the run id."""
 
 
 @cache
@@ -98,4 +100,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         has_one_rank=since("0.5"),
         always_fills_links=plans_rounds and since("0.5"),
         exports_best=since("0.5") or protocol >= 9,
+        seeds_tasks=since("0.5"),
     )

@@ -14,7 +14,7 @@ from p2pdiloco.tasks.rl.checks import RolloutConfig, resume
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
-from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.rl.worker.interface import Played
 from p2pdiloco_daemon.rl.worker.worker import Rollouts
@@ -31,7 +31,8 @@ async def play_as_if_it_knew(
 ) -> Played:
     """In place of `Rollouts.play`; takes as long."""
     honest = await _honest_play(self, turn, history, dispatched=dispatched)
-    rules = rulebook_of(self._options.spec, self._options.run_id, turn.step)
+    spec = self._options.spec
+    rules = rulebook_of(spec, task_key(spec, self._options.run_id), turn.step)
     forged = best_end(turn, history, rules)
     return Played(Held(turn, Holding.ENDED, len(forged.tokens)), honest.num_reused, pack(forged))
 

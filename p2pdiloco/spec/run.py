@@ -67,7 +67,8 @@ class RunSpec(Section):
     for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
     differs from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
-    """Seeds the initial weights and every node's data order."""
+    """Seeds the initial weights and every node's data order; in rl under the rules "0.5", also the
+    tasks and the sampling."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
     task: registry.DataTaskName | None = added(None)

@@ -29,7 +29,7 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
         "max-length max-seq-length max-seq-len sequence-length seq-length seq-len length",
         *(int, "N", "the most tokens of an example"),
     ),
-    "seed": ("seed", int, "N", "seeds the first weights and the order of the data"),
+    "seed": ("seed", int, "N", "seeds the first weights, the data's order, and the tasks of rl"),
     "sync.strategy": ("strategy", str.lower, "NAME", "quorum, diloco, gossip or factored"),
 }
 """For each key: its flags, their type, and the metavar and text of the help."""

@@ -21,6 +21,7 @@ class StepTasks:
     """The tasks of one step for one owner."""
 
     run_id: str
+    """Or what stands for it: a `rules.task_key`, or the name of a held-out set."""
     step: int
     owner: PeerId
     num_groups: int

@@ -53,6 +53,11 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
     return LossRules(variant=rl.variant, kl_weight=rl.kl_weight)
 
 
+def task_key(spec: RunSpec, run_id: str) -> str:
+    """Returns the `run_id` that `rulebook_of` takes for a run's training steps."""
+    return f"seed {spec.seed}" if spec.features.seeds_tasks else run_id
+
+
 def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> RolloutConfig:
     """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
     a `task` it is that of rl.environment."""

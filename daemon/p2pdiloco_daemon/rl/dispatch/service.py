@@ -12,7 +12,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.environments import Task
-from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of
+from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_key
 from p2pdiloco_bootstrap.libp2p.serving import Traffic, sender
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.peers.client import Exchange
@@ -45,7 +45,7 @@ class RlService:
         self._traffic = traffic
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
-        rules_of = partial(rulebook_of, self._spec, signed.run_id, task=task)
+        rules_of = partial(rulebook_of, self._spec, task_key(self._spec, signed.run_id), task=task)
         self._checker = Checker(
             own=lambda: self.rollouts,
             rulebook_of=rules_of,

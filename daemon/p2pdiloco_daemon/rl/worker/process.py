@@ -34,7 +34,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
 from p2pdiloco_daemon.learner.fitting import KERNEL_BYTES, measure_device
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.worker_needs import WorkerPlan, plan_worker
@@ -374,7 +374,8 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     if spec.rl is not None:
         own = _own_task(spec, files, control) if spec.code_digest else None
         transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
-        turns = Turns(engine, partial(rulebook_of, spec, start.run_id, task=own), transcriber.post)
+        rules_of = partial(rulebook_of, spec, task_key(spec, start.run_id), task=own)
+        turns = Turns(engine, rules_of, transcriber.post)
     dtype = str(engine.dtype).removeprefix("torch.")
     plan = f"in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
     control.post(Ready(start.device, detokenizer.chats, plan))

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl import rules
@@ -13,7 +14,7 @@ from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.environments.calculator import sums_with_calculator
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.environments.sums import Sums
-from p2pdiloco.tasks.rl.rules import limits_of, rulebook_of, step_of, task_of
+from p2pdiloco.tasks.rl.rules import limits_of, rulebook_of, step_of, task_key, task_of
 
 
 def spec_of(**rl: object) -> RunSpec:
@@ -44,6 +45,22 @@ def test_a_steps_tasks_are_everybodys_and_of_one_version() -> None:
     assert book.tasks.num_trajectories == 6
     assert book.versions == {7}
     assert book.policy.stop_token == ord("\n")
+
+
+def seeds_of(run_id: str, defaults: str, seed: int = 0) -> tuple[int, int]:
+    spec = with_defaults(spec_of().model_copy(update={"defaults": defaults, "seed": seed}))
+    tasks = rulebook_of(spec, task_key(spec, run_id), 7).tasks
+    return tasks.environment_seed(0), tasks.noise_seed()
+
+
+def test_a_seed_repeats_the_tasks_of_a_new_run() -> None:
+    assert seeds_of("one", "0.5") == seeds_of("other", "0.5")
+    assert not {*seeds_of("one", "0.5")} & {*seeds_of("one", "0.5", seed=1)}
+
+
+@pytest.mark.parametrize("defaults", ["0.3", "0.4"])
+def test_a_run_of_an_earlier_release_keeps_its_tasks(defaults: str) -> None:
+    assert seeds_of("one", defaults) == (3142836332420841172, 2580442668244039195)
 
 
 def test_its_conversations_ask_the_environment() -> None:
