@@ -93,6 +93,7 @@ class Engine:
         reuse: bool = True,
         version: int = 0,
         is_exact: bool = True,
+        recomputes: bool = True,
     ) -> None:
         """`clock` gives seconds; what a step takes decides how much is drafted, nothing else.
 
@@ -112,6 +113,7 @@ class Engine:
         )
         self.version = version
         self._limits = limits
+        self._recomputes = recomputes
         self._clock = clock
         self._drafter = drafter
         self._cancelled: list[Progress] = []
@@ -167,11 +169,15 @@ class Engine:
 
     @torch.inference_mode()
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        """Overwrites the weights in place. Running requests recompute their keys and values."""
+        """Overwrites the weights in place. Running requests recompute their keys and values, unless
+        the engine was made without `recomputes`."""
         overwrite(self.model, weights)
         self.version = version
         self.cache.prefixes.clear()
-        self.scheduler.recompute()
+        if self._recomputes:
+            self.scheduler.recompute()
+        for running in self.scheduler.running:
+            running.is_stale = running.num_held > 0
         self._num_swaps += 1
         if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
             self.referee.probe()
@@ -403,7 +409,7 @@ class Engine:
         new = running.tokens[num_before:]
         running.num_held += len(new) - 1
         if num_before == len(running.request.prompt):
-            self.cache.keep(work.segment.row, running.tokens[: running.num_held])
+            self.scheduler.keep(work.segment.row)
         if self._drafter is not None:
             self._drafter.extend(running.request.id, new)
         tokens = (Token(c.token, c.logprob, self.version) for c in settled[: len(new)])

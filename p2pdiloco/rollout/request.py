@@ -84,6 +84,8 @@ class Running:
     """Leading tokens whose keys and values its row holds. The newest token is never among them."""
     num_reused: int = 0
     """Prompt tokens that came from the cache."""
+    is_stale: bool = False
+    """Whether its row has keys and values of earlier weights, which no other request may reuse."""
 
     @classmethod
     def of(cls, request: Request) -> "Running":

@@ -55,9 +55,14 @@ class Scheduler:
         row = self._row(request_id)
         assert row is not None
         ended = self.running[row]
-        self._cache.keep(row, ended.tokens[: ended.num_held])
+        self.keep(row)
         self._release(row)
         return ended
+
+    def keep(self, row: int) -> None:
+        """Stores what the row holds for reuse."""
+        if not (running := self.running[row]).is_stale:
+            self._cache.keep(row, running.tokens[: running.num_held])
 
     def remove(self, request_id: str) -> bool:
         """Drops a request, waiting or running, and frees its row. False if it is unknown."""
@@ -84,7 +89,8 @@ class Scheduler:
     def _twin(self, candidate: Running) -> int | None:
         """The first row whose prompt is all that the candidate has so far."""
         prompt = tuple(candidate.tokens)
-        rows = (i for i, running in enumerate(self.running) if running.request.prompt == prompt)
+        fresh = ((i, running) for i, running in enumerate(self.running) if not running.is_stale)
+        rows = (i for i, running in fresh if running.request.prompt == prompt)
         return next(rows, None) if self._cache.reuses else None
 
     def _is_coming(self, candidate: Running, twin: int | None) -> bool:

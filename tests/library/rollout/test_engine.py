@@ -333,6 +333,40 @@ def test_new_weights_take_over_in_mid_answer() -> None:
         assert [token.token for token in answer[len(old) :]] == expected
 
 
+def keeping_engine() -> Engine:
+    return Engine(small_model(), Limits(chunk_tokens=8), count().__next__, recomputes=False)
+
+
+def test_without_recomputing_an_answer_ends_although_every_step_has_new_weights() -> None:
+    engine, [request] = keeping_engine(), requests(1, num_tokens=6, shared_tokens=20)
+    engine.submit(request)
+    answer: list[Token] = []
+    weights = dict(small_model().named_parameters())
+    for version in range(12):
+        engine.swap(weights, version)
+        answer += [token for progress in engine.step() for token in progress.tokens]
+    expected = tokens_by_the_rule(small_model(), request)
+    assert [token.token for token in answer] == [choice.token for choice in expected]
+    assert len({token.version for token in answer}) == len(answer)
+
+
+@pytest.mark.parametrize("num_steps", [1, 8])
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_keys_of_old_weights_serve_no_other_request(num_steps: int, has_ended: bool) -> None:
+    engine, [request] = keeping_engine(), requests(1, num_tokens=20, shared_tokens=20)
+    engine.submit(request)
+    for _ in range(num_steps):
+        engine.step()
+    engine.swap(dict(small_model(seed=1).named_parameters()), version=1)
+    if has_ended:
+        drain(engine)
+    engine.submit(replace(request, id="later"))
+    later = []
+    while engine.has_work:
+        later += [progress for progress in engine.step() if progress.id == "later"]
+    assert later and not any(progress.num_reused for progress in later)
+
+
 def test_new_weights_of_another_shape_are_refused() -> None:
     engine = small_engine()
     with pytest.raises(ValueError, match="are of another model"):

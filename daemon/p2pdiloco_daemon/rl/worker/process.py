@@ -404,8 +404,11 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
     is_exact = spec.rolls_out_exactly
     keep_kernels_in(Path(start.directory))
     if start.backend == TORCH:
-        model, drafter = task.policy(plan.precision, start.device), SuffixDrafter()
-        return Engine(model, limits, clock, drafter=drafter, version=NO_VERSION, is_exact=is_exact)
+        # An adapter may change faster than a CPU prefills, and no answer would then end.
+        recomputes = spec.rl is not None or spec.adapter is None
+        engine = partial(Engine, version=NO_VERSION, is_exact=is_exact, recomputes=recomputes)
+        model = task.policy(plan.precision, start.device)
+        return engine(model, limits, clock, drafter=SuffixDrafter())
     if "4bit" in (wanted.precision, stored_precision(spec)):
         raise UserError("vLLM cannot load a base in 4 bits; use --rollout-backend torch")
     from p2pdiloco.rollout import vllm_engine, vllm_runner  # vLLM is optional.
