@@ -14,7 +14,7 @@ export GOMP_SPINCOUNT ?= 0
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test test-slice test-all test-gpu check style types imports format docs clean
+.PHONY: help install demo test test-slice test-all test-gpu check style types imports site format docs clean
 
 help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
@@ -22,9 +22,10 @@ help:
 	@echo "make test-slice a minute of further seeds, drawn by the commit (COMMIT=... for another's)"
 	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
-	@echo "make check    style, types, import rules"
+	@echo "make check    style, types, import rules, and the site of the manual"
 	@echo "make format   rewrite the sources as 'make style' wants them"
 	@echo "make docs     regenerate the references of commands, spec keys and status"
+	@echo "make site     build the manual with navigation and search, in _build/site"
 	@echo "make install  the command $(BIN)/p2pdiloco"
 
 # torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
@@ -59,7 +60,7 @@ test-all: $(VENV)/installed-dev
 test-gpu: $(VENV)/installed-dev
 	$(BIN)/python -m pytest tests/devices --device=$(or $(DEVICE),auto)
 
-check: style types imports
+check: style types imports site
 
 style: $(VENV)/installed-dev
 	$(BIN)/ruff check .
@@ -71,6 +72,9 @@ types: $(VENV)/installed-dev
 imports: $(VENV)/installed-dev
 	$(BIN)/lint-imports
 
+site: $(VENV)/installed-dev
+	$(BIN)/python -m docs.website
+
 format: $(VENV)/installed-dev
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
@@ -79,4 +83,4 @@ docs: $(VENV)/installed
 	$(BIN)/python -m docs.generate
 
 clean:
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist _build
