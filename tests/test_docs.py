@@ -20,6 +20,7 @@ RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 REPO_PATH = re.compile(r"`((?:p2pdiloco|daemon|bootstrap|benchmarks|tests|docs|\.ci)/[\w./-]*)`")
 MODULE = re.compile(r"python3?\s+-m\s+((?:p2pdiloco|benchmarks)\w*(?:\.\w+)*)")
 CITED_PAGE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
+FLAG = re.compile(r"--[a-z][a-z-]*")
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -92,3 +93,14 @@ def test_every_declared_metric_is_in_the_reference() -> None:
     metrics = (generate.REFERENCE / "status.md").read_text("utf-8").partition("## Metrics")[2]
     assert declared
     assert declared - set(re.findall(r"^\| `(\w+)`", metrics, re.MULTILINE)) == set()
+
+
+def test_troubleshooting_quotes_only_what_the_program_says() -> None:
+    files = (path for folder in SOURCE_FOLDERS[:3] for path in (ROOT / folder).rglob("*.py"))
+    source = "".join(path.read_text("utf-8") for path in files)
+    page = prose(ROOT / "docs/how-to/troubleshooting.md")
+    parts = [part for quote in re.findall(r'"(.+?)"', page) for part in quote.split(" … ")]
+    assert parts
+    assert [part for part in parts if part not in source] == []
+    commands = (generate.REFERENCE / "cli.md").read_text("utf-8")
+    assert set(FLAG.findall(page)) - set(FLAG.findall(commands)) == set()
