@@ -3,6 +3,7 @@
 `make site` runs it. The pages are written to be read in the repository, so their links leave
 `docs/`. The site therefore has the repository's layout, and holds every file that a link leads
 to: a source file or a folder becomes a page. It needs no address of the repository.
+Zensical skips hidden folders, so no page can link into one.
 """
 
 import os
@@ -26,6 +27,8 @@ _CODE_OR_LINK = re.compile(
     r"^(`{3,}).*?^\1|(?:(?<=\]\()|(?<=<img src=\"))(?!\w+:)(?P<path>[^)\s#\"]+)",
     re.MULTILINE | re.DOTALL,
 )
+_TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
+_CODE_SPAN = re.compile(r"`[^`]+`")
 
 
 def main() -> int:
@@ -84,9 +87,14 @@ def _markdown(source: Path, root: Path) -> str:
         return title + "".join(f"- [`{page}`]({page})\n" for page in pages)
     text = source.read_text("utf-8")
     if source.suffix == ".md":
-        return text
+        return _TABLE_ROW.sub(lambda row: _CODE_SPAN.sub(_unescaped, row[0]), text)
     fence = "`" * max(3, 1 + max(map(len, re.findall("`+", text)), default=0))
     return f"{title}{fence}{source.suffix.removeprefix('.')}\n{text}\n{fence}\n"
+
+
+def _unescaped(code: re.Match[str]) -> str:
+    """In a table's code, GitHub needs a backslash before `|`, and the site would show it."""
+    return code[0].replace(r"\|", "|")
 
 
 def _relinked(text: str, folder: Path, root: Path) -> tuple[str, list[Path]]:
