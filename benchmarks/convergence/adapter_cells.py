@@ -46,6 +46,12 @@ class AdapterCell:
         missed = self.late or (AWAY_SHARE if self.away else 0.0,) * len(self.speeds)
         return sum(speed * (1 - share) for speed, share in zip(self.speeds, missed, strict=True))
 
+    def speeds_at(self, share: float) -> tuple[float, ...]:
+        """Returns the speeds of the members that train after this share of the run."""
+        absences = [(0.0, end) for end in self.late] or [(s, s + AWAY_SHARE) for s in self.away]
+        absent = {i for i, (start, end) in enumerate(absences) if start <= share < end}
+        return tuple(speed for i, speed in enumerate(self.speeds) if i not in absent)
+
 
 @dataclass(frozen=True)
 class Alone:

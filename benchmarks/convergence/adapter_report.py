@@ -14,6 +14,7 @@ from benchmarks.convergence.adapter_cells import (
     AdapterCell,
     Alone,
 )
+from benchmarks.convergence.adapter_runs import forecast
 from benchmarks.harness.reporting import table
 
 
@@ -89,11 +90,12 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
 
 def _figures(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[str]:
     runs, gains = stored[arm], speed_ups(stored, arm, cell)
+    expected = forecast(cell, arm.split()[-1])
     formats = {"loss": ".3f", "time_share": ".2f", "merged_share": ".1%", "merges": ".0f"}
     return [
         f"**{statistics.mean(gains):.2f}**",
         ", ".join(f"{each:.2f}" for each in gains),
-        str(next(iter(runs.values())).get("forecast") or ""),
+        f"{expected:.2f}" if expected else "",
         *(format(_mean(runs, key), how) for key, how in formats.items()),
         ", ".join(sorted({run["commit"] for run in runs.values()})),
     ]

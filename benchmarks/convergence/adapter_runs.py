@@ -3,11 +3,12 @@
 import asyncio
 import copy
 import json
+import statistics
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -40,7 +41,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.steering import decay_at
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco_daemon.doctor.comparisons import weights_of
 from p2pdiloco_daemon.preflight.prospects import estimate_for
@@ -71,7 +72,7 @@ class AdapterJob:
         spec, trainers = self._trainers(spec, names)
         facts, anchors = play(cell, spec, trainers, self._scale)
         install(trainers[0], anchors)
-        return {"loss": self._loss(trainers[0]), **facts, "forecast": forecast(cell, spec)}
+        return {"loss": self._loss(trainers[0]), **facts}
 
     @staticmethod
     def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
@@ -168,18 +169,26 @@ def play(
         return nodes.play(scenario)
 
 
-def forecast(cell: AdapterCell, spec: RunSpec) -> float | None:
-    """Returns the speed-up that `check` expects for the adapter that the links carry."""
-    assert spec.genesis
-    names = [f"m{i}" for i in range(len(cell.speeds))]
-    weighed = spec.genesis.model_copy(update={"num_parameters": REAL_VALUES})
-    steps_s, mbit_s = (
-        [STEP_S * cell.slowness / s for s in cell.speeds],
-        _announced_mbit_s(cell, names, names[0]),
-    )
-    run = spec.model_copy(update={"genesis": weighed})
-    speed_up = estimate_for(run, steps_s, mbit_s, cell.steps * min(steps_s)).speed_up
-    return speed_up and round(speed_up, 2)
+def forecast(cell: AdapterCell, defaults: str) -> float | None:
+    """Returns the speed-up that `check` and the page expect for the adapter that the links carry.
+    Where members come and go, it is the mean over time of that for those who are there."""
+    draft = AdapterJob.spec(cell.steps * cell.limit, 0, defaults, cell.settings)
+    if not draft.has_forecast:
+        return None
+    tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
+    digests = ("0" * 64,) * draft.sync.num_fragments
+    layout = GenesisSpec(num_parameters=len(tensors), tensors=tensors, state_digests=digests)
+    weighed = layout.model_copy(update={"num_parameters": REAL_VALUES})
+    spec = draft.with_genesis(layout).model_copy(update={"genesis": weighed})
+    names, step_s = [f"m{i}" for i in range(len(cell.speeds))], STEP_S * cell.slowness
+    mbit_s = _announced_mbit_s(cell, names, names[0])
+
+    @cache
+    def of(speeds: tuple[float, ...]) -> float:
+        estimate = estimate_for(spec, [step_s / s for s in speeds], mbit_s, cell.steps * step_s)
+        return estimate.speed_up or 0.0
+
+    return statistics.mean(of(cell.speeds_at((n + 0.5) / 100)) for n in range(100))
 
 
 def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:

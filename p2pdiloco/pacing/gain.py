@@ -19,8 +19,10 @@ lose. Both limits rise in proportion to its share, to at most twice their value.
 MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
 """On free links, n members learn about n to this power times as fast as one, with whole and with
 divided batches."""
+WORTH_MIN_DIVIDED = 0.6
+"""On the scarcest links they learn this fast, where whole batches keep up with one member."""
 TURNOVERS_HALF = 12.0
-"""They get half of that gain in a run that merges each value this many times."""
+"""They get halfway from the one to the other in a run that merges each value this many times."""
 END_PERIODS = 2.0
 """The end of a run takes this many periods."""
 GAIN_MIN = 0.1
@@ -54,7 +56,8 @@ class GainEstimate:
         if not (self.merge_density and self.num_merges):
             return None
         turnovers = self.num_merges * self.merge_density
-        worth = 1 + self._gain_max * turnovers / (turnovers + TURNOVERS_HALF)
+        least = WORTH_MIN_DIVIDED if self.divides_batch else 1.0
+        worth = least + (1 + self._gain_max - least) * turnovers / (turnovers + TURNOVERS_HALF)
         return worth / (1 + END_PERIODS / max(1.0, self.num_merges))
 
     @property

@@ -14,7 +14,6 @@ from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork
 from benchmarks.worth import report, worth, worth_of
-from p2pdiloco.spec import GenesisSpec, TensorLayout
 
 STORED = read_json(RESULTS / "worth")
 LADDER = {1: 1.4, 2: 1.3, 4: 1.24}
@@ -65,10 +64,14 @@ def test_relayed_transfers_share_the_uplink_of_the_relay() -> None:
     assert run_virtual(end("r")) == pytest.approx(2 * run_virtual(end(None)), rel=0.02)
 
 
-def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path) -> None:
+def sums(folder: Path) -> Path:
     rows = ({"question": f"What is {n} + {n}?", "answer": f"#### {2 * n}"} for n in range(7000))
-    (tmp_path / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    job = AdapterJob(tmp_path / "sums.jsonl", tmp_path, pretraining_steps=1)
+    (path := folder / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    return path
+
+
+def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path) -> None:
+    job = AdapterJob(sums(tmp_path), tmp_path, pretraining_steps=1)
     cell = AdapterCell(speeds=(1.0, 1.0), steps=12, is_relayed=True)
     run = job.swarm(cell, job.spec(24, 0, "0.3", {}))
     assert run["loss"] < job.alone(1, Alone(4, 5e-3), 0)["loss"] and not run["named"]
@@ -76,15 +79,29 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("name", "defaults"),
-    [(n, d) for n in ADAPTER_CELLS for d in ("0.4", "0.5") if arm_name(n, d) in STORED],
+    ("name", "defaults", "tolerance"),
+    [
+        (name, defaults, tolerance)
+        for name, cell in ADAPTER_CELLS.items()
+        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2))
+        if arm_name(name, defaults) in STORED and cell.has_grace and name != "qlora-gossip"
+    ],
 )
-def test_the_forecast_of_check_is_within_a_quarter_of_what_was_measured(name, defaults) -> None:
+def test_the_forecast_is_close_to_what_was_measured(name, defaults, tolerance) -> None:
     cell = ADAPTER_CELLS[name]
     measured = statistics.mean(speed_ups(STORED, arm_name(name, defaults), cell))
+    assert forecast(cell, defaults) == pytest.approx(measured, rel=tolerance)
 
-    spec = AdapterJob.spec(cell.steps * cell.limit, 0, defaults, cell.settings)
-    tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
-    digests = ("0" * 64,) * spec.sync.num_fragments
-    genesis = GenesisSpec(num_parameters=12, tensors=tensors, state_digests=digests)
-    assert forecast(cell, spec.with_genesis(genesis)) == pytest.approx(measured, rel=0.25)
+
+@pytest.mark.parametrize("name", ADAPTER_CELLS)
+def test_the_limit_of_a_cell_is_the_mean_throughput_of_those_who_are_there(name) -> None:
+    cell = ADAPTER_CELLS[name]
+    throughputs = [sum(cell.speeds_at((n + 0.5) / 300)) for n in range(300)]
+    assert statistics.mean(throughputs) == pytest.approx(cell.limit)
+
+
+@pytest.mark.exhaustive
+def test_compiled_passes_train_as_the_plain_ones_do(tmp_path: Path) -> None:
+    jobs = (AdapterJob(sums(tmp_path), tmp_path, 1, compiles) for compiles in (False, True))
+    plain, compiled = ([job.alone(5, Alone(n, 5e-3), 0)["loss"] for n in (1, 2)] for job in jobs)
+    assert compiled == pytest.approx(plain, abs=1e-3)
