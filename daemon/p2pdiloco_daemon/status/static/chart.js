@@ -42,6 +42,7 @@ const RUN_REWARD_CHART = {
 
 const TRAIN_WORDS = { title: "Loss", training: "training, on this machine", empty: "The curve begins with the first merges." };
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
+const AWAITS_SCORE = "There is no evaluation yet: it waits until it fits into 4 % of the training time.";
 
 /** Curves over steps; hover, touch or arrow keys read a point. */
 export const chart = {
@@ -65,9 +66,10 @@ export const chart = {
     const evaluation = status.learning ? null : status.overview?.evaluation;
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
-    setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
+    const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
+    setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     const mayStayEmpty = status.run.task === "script" || status.learner?.is_script;
     byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
     byId("members-card").className = byId("chart-card").hidden ? "card full" : "card side";
@@ -239,6 +241,11 @@ export const accuracy = lowChart("accuracy", (status) => {
 });
 
 const known = (points) => points.filter(([, value]) => value !== null);
+
+/** Whether the points of the held-out curve come from a learner, and so wait for its budget. */
+function learnerScores({ overview, learning, state, loss_curve: losses }) {
+  return !learning && state !== "finished" && (overview ? overview.evaluation.scorer : losses.length);
+}
 
 function precisionNote(all = []) {
   if (all.length > 1) return `Points in ${all.join(" and ")} are not comparable; the figures above are in ${all.at(-1)}.`;
