@@ -23,7 +23,7 @@ from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.first_peer.retention import KEPT_SHARE, CheckpointRetention
 from p2pdiloco_daemon.first_peer.scores import Scores, read_scores
-from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
+from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, NotEnoughMemory, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
@@ -315,7 +315,9 @@ class Evaluator:
 
     def _fail(self, states: Sequence[FragmentState], error: Exception) -> None:
         reason = reason_of(error)
-        if self._is_scored(states):  # only the samples were missing
+        if isinstance(error, GaveWay) and not self._is_finished:
+            logger.info("the evaluation is put off: %s", reason)
+        elif self._is_scored(states):  # only the samples were missing
             self._compared = _digests(states)
             self._report_comparison_failure(reason)
         else:

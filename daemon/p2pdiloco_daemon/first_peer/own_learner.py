@@ -14,7 +14,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScorerHangs
+from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SOCKET_OWNER, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
@@ -126,8 +126,9 @@ class OwnLearner:
         finally:
             if work.cancel():
                 await asyncio.wait((work,))
-        what = "has started, and needs the memory" if in_child else "does not respond"
-        raise ConnectionError(f"this machine's node {what}")
+        if in_child:
+            raise GaveWay("this machine's node has started, and needs the memory")
+        raise ConnectionError("this machine's node does not respond")
 
     async def _in_child(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         """Scores in a child, and in a second one with twice the time if that hangs."""

@@ -55,6 +55,10 @@ HELD_OUT_TASKS = 64
 """The tasks of an rl score, always with the same noise. They give a 0 or 1 reward within 0.06."""
 
 
+class GaveWay(ConnectionError):
+    """The scorer was ended, because this machine's node has started."""
+
+
 class NotEnoughMemory(UserError):
     """This machine has no room for the scorer now."""
 

@@ -27,7 +27,7 @@ from p2pdiloco_daemon.first_peer import scores
 from p2pdiloco_daemon.first_peer.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.first_peer.evaluator import DUTY_CYCLE, PAUSE_MIN_S, Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
+from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.learner.score_budget import SCORE_SHARE, ScoreBudget
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
@@ -123,6 +123,8 @@ class Run:
                 self.budget.charge(SCORE_S, was_scored=True)
         if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
             raise UserError("no memory")
+        if self.fails_at == "node":
+            raise GaveWay("the node has started")
         found = Findings(
             merged=self._measured(float(anchors[0][0])) if anchors else None,
             base=self._measured(BASE_LOSS) if wanted.base else None,
@@ -214,6 +216,14 @@ def test_a_failure_is_shown_and_does_not_hold_up_the_end(run: Run) -> None:
     evaluator = run.follow([-1], every_s=PAUSE_MIN_S)
     assert evaluator.problem == "the evaluation failed: no memory"
     assert evaluator.is_up_to_date and run.num_scores == 1
+
+
+def test_a_score_that_gives_way_to_the_node_is_a_failure_only_at_the_end(run: Run) -> None:
+    run.fails_at = "node"
+    assert run.follow([3]).problem is None and run.num_scores
+    run.node.condition = Condition.FINISHED
+    evaluator = run.follow([None])
+    assert evaluator.problem and evaluator.is_up_to_date
 
 
 def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
