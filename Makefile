@@ -29,9 +29,10 @@ help:
 	@echo "make install  the command $(BIN)/p2pdiloco"
 
 # torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
+# An existing environment keeps its Python: venv would mix the two.
 $(VENV)/installed: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "p2pdiloco needs Python 3.11 or newer, found %s; make PYTHON=python3.12 names another one" % sys.version.split()[0])'
-	$(PYTHON) -m venv $(VENV)
+	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet "pip>=25.1"
 	$(PIP) install --quiet --constraint constraints.txt torch==2.13.0
 	$(PIP) install --quiet --constraint constraints.txt --editable .
