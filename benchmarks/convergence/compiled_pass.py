@@ -30,9 +30,10 @@ class CompiledPass:
         graph = make_fx(loss_and_gradients)(*inputs)
         for node in graph.graph.nodes:  # the compiler makes its own, and refuses those of the trace
             node.meta.pop("val", None)
-        inputs = [each.detach() for each in inputs]
         with torch.no_grad():
-            self._run = _inductor.compile(graph, inputs, {"cpp_wrapper": True})
+            self._run = _inductor.compile(
+                graph, [t.detach() for t in inputs], {"cpp_wrapper": True}
+            )
 
     def replace_in(self, trainer: InnerLoop) -> None:
         weights = [each.detach() for each in trainer.model.parameters()]

@@ -32,12 +32,13 @@ from benchmarks.convergence.adapter_cells import BATCH_SIZE, AdapterCell
 from benchmarks.convergence.adapter_runs import play
 from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.dpo_baseline import dpo_trainer
-from benchmarks.finetuning.intents import ATTENTION, FIT, SYSTEM
+from benchmarks.finetuning.intents import ATTENTION, SYSTEM
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.validation import Validation
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes.drafts import for_task
 from p2pdiloco.spec import AdapterSpec, DataSpec
@@ -53,6 +54,7 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 TRAIN_STRIDE, TEST_STRIDE = 26, 5
 
 Arm = tuple[str, PreTrainedModel, dict[str, Any]]
+FIT = Fit("bf16", BATCH_SIZE)
 
 
 def write_pairs(table_path: Path, stride: int, path: Path) -> list[dict[str, object]]:
