@@ -101,6 +101,7 @@ def test_the_limit_of_a_cell_is_the_mean_throughput_of_those_who_are_there(name)
 
 
 @pytest.mark.exhaustive
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # by the compiler
 def test_compiled_passes_train_as_the_plain_ones_do(tmp_path: Path) -> None:
     jobs = (AdapterJob(sums(tmp_path), tmp_path, 1, compiles) for compiles in (False, True))
     plain, compiled = ([job.alone(5, Alone(n, 5e-3), 0)["loss"] for n in (1, 2)] for job in jobs)
