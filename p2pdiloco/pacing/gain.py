@@ -19,6 +19,8 @@ lose. Both limits rise in proportion to its share, to at most twice their value.
 MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
 """On free links, n members learn about n to this power times as fast as one, with whole and with
 divided batches."""
+FEW_MEMBERS, FURTHER_EXPONENT_DIVIDED = 4.0, 0.4
+"""Beyond so many members a divided batch gains less, since together they exceed the whole one."""
 WORTH_MIN_DIVIDED = 0.6
 """On the scarcest links they learn this fast, where whole batches keep up with one member."""
 TURNOVERS_HALF = 12.0
@@ -67,8 +69,12 @@ class GainEstimate:
 
     @property
     def _gain_max(self) -> float:
-        exponent = MEMBERS_EXPONENT_DIVIDED if self.divides_batch else MEMBERS_EXPONENT
-        return math.pow(self.fastest_share, -exponent) - 1
+        members = 1 / self.fastest_share
+        if not self.divides_batch:
+            return math.pow(members, MEMBERS_EXPONENT) - 1
+        few = min(members, FEW_MEMBERS)
+        further = math.pow(members / few, FURTHER_EXPONENT_DIVIDED)
+        return math.pow(few, MEMBERS_EXPONENT_DIVIDED) * further - 1
 
     @property
     def bits_per_parameter(self) -> float | None:
