@@ -20,7 +20,7 @@ MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
 """On free links, n members learn about n to this power times as fast as one, with whole and with
 divided batches."""
 FEW_MEMBERS, FURTHER_EXPONENT_DIVIDED = 4.0, 0.4
-"""Beyond so many members a divided batch gains less, since together they exceed the whole one."""
+"""Beyond so many members a divided batch gains only by this power, as fitted to eight."""
 WORTH_MIN_DIVIDED = 0.6
 """On the scarcest links they learn this fast, where whole batches keep up with one member."""
 TURNOVERS_HALF = 12.0
