@@ -1,4 +1,4 @@
-"""The interface of a generation engine: `engine` or `vllm_engine`."""
+"""The interface of a generation engine: `engine`, or the daemon's client of vLLM."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
@@ -22,8 +22,7 @@ class Backend(Protocol):
 
     @property
     def model(self) -> PreTrainedModel:
-        """The policy; only `swap` changes its weights. If the backend holds them in another form,
-        its own are empty."""
+        """The policy; only `swap` changes its weights."""
 
     @property
     def dtype(self) -> torch.dtype:

@@ -41,11 +41,6 @@ def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
         parameter.copy_(weights[name].to(parameter.dtype))
 
 
-def require_own(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
-    """Raises ValueError if the weights are of another model."""
-    _replaced(model, weights)
-
-
 def _replaced(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     parameters = dict(model.named_parameters())
     if has_adapter(model):  # the base stays

@@ -27,9 +27,9 @@ def test_nothing_says_to_install_the_project_by_name() -> None:
 
 def test_hints_name_the_extras_and_version_ranges_of_the_project() -> None:
     file = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    project, vllm = file["project"], file["dependency-groups"]["vllm"]
+    project = file["project"]
     extras = project["optional-dependencies"]
-    required = set(project["dependencies"]).union(*extras.values(), vllm)
+    required = set(project["dependencies"]).union(*extras.values())
     text = "\n".join(path.read_text() for path in FILES)
     assert set(re.findall(r"pip install -e '\.\[(\w+)\]'", text)) <= set(extras)
     assert set(re.findall(r"pip install '([\w-]+[<>=][\d.,<>=]+)'", text)) <= required

@@ -168,8 +168,8 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
         action=Typed,
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or vLLM, which is installed apart "
-        "(default: %(default)s)",
+        help="what generates: p2pdiloco's own engine, or the program vllm, which is installed "
+        "apart and takes only runs with LoRA (default: %(default)s)",
     )
     group.add_argument(
         "--pacing-target",

@@ -1,29 +1,47 @@
-"""The rollout worker's backends."""
+"""The rollout worker's backends, and which of them takes a run."""
 
-from importlib.metadata import version
-from importlib.util import find_spec
+import os
+import shutil
+import sys
+from pathlib import Path
 
-from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import stored_precision
+from p2pdiloco.spec import RunSpec
 
 TORCH = "torch"
 """`rollout.engine`."""
 VLLM = "vllm"
-"""`rollout.vllm_engine`, which needs vLLM."""
+"""`rl.worker.vllm`, which needs the program `vllm`."""
 BACKENDS = (TORCH, VLLM)
 
-_VLLM_MINORS = ("0.32.", "0.33.")
-"""Later ones lack the model runner that `rollout.vllm_runner` wraps."""
+VLLM_INSTALL = "uv tool install --python 3.12 'vllm>=0.36,<0.37'"
+"""It pins its own torch, so it cannot share our environment."""
 
 
 def require_backend(backend: str) -> None:
-    """Raises UserError if the backend is not installed, which would crash-loop the worker."""
-    if backend != VLLM:
-        return
-    found = version("vllm") if find_spec("vllm") else None
-    if not (found and found.startswith(_VLLM_MINORS)):
-        problem = f"0.32 or 0.33, found {found}" if found else "which is not installed"
-        raise UserError(
-            f"--rollout-backend vllm needs vLLM{'' if found else ','} {problem}: "
-            f"{install_command('vllm>=0.32,<0.34')}; that downgrades transformers, so then run "
-            f"{install_command('transformers>=5.27.1,<5.28')}"
-        )
+    """Raises UserError if the backend is not installed."""
+    if backend == VLLM:
+        vllm_program()
+
+
+def vllm_program() -> str:
+    """Finds it on the PATH, which a service may have cut short, or where uv and pip put it."""
+    folders = (os.environ.get("PATH", ""), Path.home() / ".local/bin", Path(sys.executable).parent)
+    if found := shutil.which("vllm", path=os.pathsep.join(map(str, folders))):
+        return os.path.abspath(found)
+    raise UserError(
+        "--rollout-backend vllm needs the program vllm, which is not on the PATH; install it in an "
+        f"environment of its own: {VLLM_INSTALL}"
+    )
+
+
+def why_not_vllm(spec: RunSpec, precision: str | None = None) -> str | None:
+    """Returns why vLLM cannot take this run, as far as the spec and `--precision` tell."""
+    if spec.adapter is None:
+        return "vLLM can load new adapters, but this run trains all weights"
+    if spec.rolls_out_exactly:
+        return "vLLM rounds otherwise than exact verification allows"
+    if "4bit" in (precision, stored_precision(spec)):
+        return "vLLM does not take our base in 4 bits"
+    return None if sys.platform == "linux" else "vLLM needs Linux"

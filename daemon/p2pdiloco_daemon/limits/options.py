@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.backends import TORCH, why_not_vllm
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 
@@ -58,7 +58,9 @@ class NodeOptions:
 
     def worker(self, spec: RunSpec) -> str:
         """Returns the backend of the node's rollout worker; empty if it has none."""
-        return self.rollout_backend if self.rollouts or spec.traits.rolls_out else ""
+        if not (self.rollouts or spec.traits.rolls_out):
+            return ""
+        return TORCH if why_not_vllm(spec) else self.rollout_backend
 
     def require_suitable(self, spec: RunSpec) -> None:
         """Raises UserError for an option that this run cannot honour."""

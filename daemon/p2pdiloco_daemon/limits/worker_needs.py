@@ -22,7 +22,7 @@ from p2pdiloco.models.fit import (
     stored_precision,
 )
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.backends import TORCH, VLLM
 
 CACHE_BYTES_MIN = 1 << 28
 """The least limit of the KV cache, which is allocated only as needed."""
@@ -97,13 +97,13 @@ def worker_bytes(
     assert spec.genesis
     sizes, is_cpu = config_sizes(spec), traits.kind == "cpu"
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
-    is_mapped = is_cpu and backend == TORCH and precision == stored_precision(spec) == "bf16"
-    if not is_mapped:
-        weights += frozen_bytes(spec, precision, traits)
+    is_mapped = is_cpu and precision == stored_precision(spec) == "bf16"
+    has_own_base = not is_mapped and (backend == TORCH or spec.rl is not None)  # also for replays
+    weights += (has_own_base + (backend == VLLM)) * frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":  # it widens embedding and head
         weights += 2 * sizes.num_end_values
-    if spec.rolls_out_exactly:  # The tie-breaker has the head in float64, and needs our own model.
-        weights += 8 * sizes.vocabulary_size * sizes.width + (0 if backend == TORCH else weights)
+    if spec.rolls_out_exactly:  # The tie-breaker has the head in float64.
+        weights += 8 * sizes.vocabulary_size * sizes.width
     logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)
     return weights + logits + CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
 

@@ -340,22 +340,21 @@ def test_simulate_refuses_what_makes_no_sense(
 def test_a_backend_that_is_not_installed_is_refused_before_anything_else(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(backends, "find_spec", lambda name: None)
+    monkeypatch.setattr(backends.shutil, "which", lambda name, path: None)
     words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
-    assert " -m pip install 'vllm>=0.32,<0.34';" in words
-    assert words.endswith(" -m pip install 'transformers>=5.27.1,<5.28'")
+    assert words.endswith(f"in an environment of its own: {backends.VLLM_INSTALL}")
     assert not (tmp_path / "node").exists()
 
 
-def test_a_vllm_without_the_model_runner_that_we_wrap_is_refused(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_vllm_is_found_where_uv_puts_it_also_by_a_service_without_that_path(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(backends, "find_spec", lambda name: object())
-    monkeypatch.setattr(backends, "version", lambda name: "0.33.0+cpu")
-    backends.require_backend("vllm")
-    monkeypatch.setattr(backends, "version", lambda name: "0.34.0")
-    words = complaint(capsys, "join", "--rollout-backend", "vllm", "--dir", str(tmp_path / "node"))
-    assert "needs vLLM 0.32 or 0.33, found 0.34.0" in words
+    program = tmp_path / ".local/bin/vllm"
+    program.parent.mkdir(parents=True)
+    program.touch(mode=0o755)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("PATH")
+    assert backends.vllm_program() == str(program)
 
 
 def test_simulate_says_what_a_picture_needs(

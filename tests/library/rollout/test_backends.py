@@ -1,12 +1,7 @@
-"""What every backend of the rollout worker must do, whatever computes its logits.
-
-The tests of vLLM run where it is installed (docs/how-to/install.md), also as a build for CPUs.
-"""
+"""What the rollout worker needs of our engine. Its client of vLLM has `test_vllm.py`."""
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 
@@ -36,45 +31,21 @@ from p2pdiloco.rollout.verify import plain_logits
 from p2pdiloco.spec import AdapterSpec
 
 LIMITS = Limits(num_rows_max=4, num_waiting_max=10, cache_bytes=1 << 25)
-VLLM = pytest.param(
-    "vllm",
-    marks=[
-        pytest.mark.skipif(
-            find_spec("vllm") is None,
-            reason="vLLM is not installed: pip install 'vllm>=0.32,<0.34'",
-        ),
-        pytest.mark.filterwarnings("ignore"),
-        pytest.mark.timeout(600),
-    ],
-)
 
 
 def model_of(seed: int, tied: bool = False) -> PreTrainedModel:
-    """Its heads are of a size that vLLM has kernels for."""
     return small_model(seed, hidden_size=128, scale=5.0, tied=tied)
 
 
-@pytest.fixture(params=["torch", VLLM])
-def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
+@pytest.fixture
+def backend() -> Backend:
     """Idle, with the weights of `model_of(0)` as version 0."""
-    made = make(request.param)
-    made.swap(dict(model_of(0).named_parameters()), version=0)
-    yield made
-    for index in range(20):
-        made.cancel(f"r{index}")
-    while made.has_work:
-        made.step()
+    return make()
 
 
-@cache
-def make(name: str, tied: bool = False) -> Backend:
-    """One of a kind for all tests: vLLM takes long to start."""
+def make(tied: bool = False) -> Backend:
     ticks = count()
-    if name == "torch":
-        return Engine(model_of(0, tied), LIMITS, lambda: next(ticks) / 1000)
-    from p2pdiloco.rollout.vllm_engine import VllmEngine
-
-    return VllmEngine(model_of(0, tied), LIMITS, lambda: next(ticks) / 1000, length_max=POSITIONS)
+    return Engine(model_of(0, tied), LIMITS, lambda: next(ticks) / 1000)
 
 
 def test_tokens_and_log_probabilities_are_those_of_the_rule(backend: Backend) -> None:
@@ -225,10 +196,9 @@ def test_a_second_turn_reuses_what_this_policy_computed_and_no_other(backend: Ba
     assert num_reused(backend, second) == 0
 
 
-@pytest.mark.parametrize("name", ["torch", VLLM])
-def test_a_head_that_is_the_embedding_follows_new_weights(name: str) -> None:
+def test_a_head_that_is_the_embedding_follows_new_weights() -> None:
     """As in the presets."""
-    backend = make(name, tied=True)
+    backend = make(tied=True)
     for seed in (0, 1):
         model = model_of(seed, tied=True)
         backend.swap(dict(model.named_parameters()), version=seed)
@@ -280,19 +250,10 @@ def adapted(folder: Path, seed: int | None = None) -> PreTrainedModel:
     return model.eval()
 
 
-def tolerant(name: str, model: PreTrainedModel) -> Backend:
-    ticks = count()
-    if name == "torch":
-        cast(model, torch.bfloat16)
-        drafter = SuffixDrafter()
-        return Engine(model, LIMITS, lambda: next(ticks) / 1000, drafter=drafter, is_exact=False)
-    from p2pdiloco.rollout.vllm_engine import VllmEngine
-
-    made = VllmEngine(
-        model, LIMITS, lambda: next(ticks) / 1000, length_max=POSITIONS, is_exact=False
-    )
-    assert not any(p.numel() for n, p in model.named_parameters() if ".lora_" not in n)
-    return made
+def tolerant(model: PreTrainedModel) -> Backend:
+    ticks, drafter = count(), SuffixDrafter()
+    cast(model, torch.bfloat16)
+    return Engine(model, LIMITS, lambda: next(ticks) / 1000, drafter=drafter, is_exact=False)
 
 
 @torch.no_grad()
@@ -304,12 +265,11 @@ def largest_gap(model: PreTrainedModel, request: Request, answer: list[int]) -> 
 
 
 @pytest.mark.parametrize("has_adapter", [False, True])
-@pytest.mark.parametrize("name", ["torch", VLLM])
 def test_in_16_bits_tokens_drafts_and_replays_follow_each_policy(
-    name: str, has_adapter: bool, tmp_path: Path
+    has_adapter: bool, tmp_path: Path
 ) -> None:
     model_of(0, tied=True).to(torch.bfloat16).save_pretrained(tmp_path)
-    backend = tolerant(name, adapted(tmp_path) if has_adapter else model_of(0, tied=True))
+    backend = tolerant(adapted(tmp_path) if has_adapter else model_of(0, tied=True))
     policies = [adapted(tmp_path, s) if has_adapter else model_of(s, tied=True) for s in (1, 2)]
     samplings = (Sampling(seed=1), Sampling(seed=2, temperature=0.7))
     wanted = requests(6, num_tokens=24, samplings=samplings)
@@ -331,13 +291,12 @@ def test_in_16_bits_tokens_drafts_and_replays_follow_each_policy(
         assert max(largest_gap(policy, r, answers[r.id]) for r in wanted) < GAP_MAX
         assert max(largest_gap(other, r, answers[r.id]) for r in wanted) > 3 * GAP_MAX
     assert (backend.dtype, backend.referee.margin) == (torch.bfloat16, 0)
-    if name == "torch" or find_spec("arctic_inference"):
-        [new] = requests(1, num_tokens=24, seed=8)
-        num_held, known = backend.num_held, tokens_of(generate(backend, [new]))[new.id]
-        backend.learn(known)
-        again = tokens_of(generate(backend, [new]))[new.id]
-        assert largest_gap(policies[1], new, again) < GAP_MAX
-        assert backend.num_held > num_held + 8
+    [new] = requests(1, num_tokens=24, seed=8)
+    num_held, known = backend.num_held, tokens_of(generate(backend, [new]))[new.id]
+    backend.learn(known)
+    again = tokens_of(generate(backend, [new]))[new.id]
+    assert largest_gap(policies[1], new, again) < GAP_MAX
+    assert backend.num_held > num_held + 8
     backend.calibrate()
     assert backend.pace.prefill_tokens_per_s > 0
 
@@ -347,7 +306,7 @@ def test_a_frozen_base_in_16_bits_stays_in_the_pages_of_its_file(tmp_path: Path)
     model = adapted(tmp_path)
     frozen = [p for name, p in model.named_parameters() if ".lora_" not in name]
     before = [p.data_ptr() for p in frozen]
-    engine = tolerant("torch", model)
+    engine = tolerant(model)
     engine.swap(trained_parameters(adapted(tmp_path, 1)), 1)
     generate(engine, requests(2, num_tokens=4))
     assert [p.data_ptr() for p in frozen] == before

@@ -5,6 +5,8 @@ the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEM
 `Start` first.
 """
 
+import atexit
+import gc
 import json
 import os
 import select
@@ -14,6 +16,7 @@ import sys
 import time
 from array import array
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,9 +24,9 @@ from typing import TypeVar, assert_never, get_args
 
 import torch
 
-from p2pdiloco.errors import P2PDilocoError, UserError, install_command
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.models.accelerators import activate, float_type, is_out_of_memory, limit_memory
-from p2pdiloco.models.fit import USABLE_SHARE, Preferences, stored_precision
+from p2pdiloco.models.fit import USABLE_SHARE, Precision, Preferences, stored_precision
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
@@ -36,8 +39,8 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
 from p2pdiloco_daemon.learner.fitting import KERNEL_BYTES, measure_device
-from p2pdiloco_daemon.limits.backends import TORCH
-from p2pdiloco_daemon.limits.worker_needs import WorkerPlan, plan_worker
+from p2pdiloco_daemon.limits.backends import TORCH, VLLM, vllm_program, why_not_vllm
+from p2pdiloco_daemon.limits.worker_needs import plan_worker
 from p2pdiloco_daemon.rl.user_code.task import OwnTask, code_of
 from p2pdiloco_daemon.rl.worker.detokenizer import Detokenizer, OpenCompletion, detokenizer_of
 from p2pdiloco_daemon.rl.worker.messages import (
@@ -61,7 +64,10 @@ from p2pdiloco_daemon.rl.worker.messages import (
 )
 from p2pdiloco_daemon.rl.worker.transcripts import Transcriber
 from p2pdiloco_daemon.rl.worker.turns import Turns
-from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
+from p2pdiloco_daemon.rl.worker.vllm.engine import VllmEngine
+from p2pdiloco_daemon.rl.worker.vllm.probe import require_verifiable
+from p2pdiloco_daemon.rl.worker.vllm.server import VllmFailed
+from p2pdiloco_daemon.system.libraries import KERNELS_NAME, keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
@@ -69,6 +75,8 @@ from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 LOAD_PERIOD_S = 0.2
 SPEEDS_PERIOD_S = 1.0
+IDLE_S = 1.0
+"""An idle worker looks so often whether its backend has work, as one whose server ended has."""
 _SMOOTHING = 0.1
 """Weight of a new measurement."""
 NO_VERSION = -1
@@ -87,7 +95,7 @@ class WorkerSocket:
 
     def commands(self, *, wait: bool) -> list[Command]:
         """Returns the received commands. Raises EOFError once the daemon is gone."""
-        if not select.select([self._socket], [], [], None if wait else 0)[0]:
+        if not select.select([self._socket], [], [], IDLE_S if wait else 0)[0]:
             return []
         return self._reader.receive(self._socket)
 
@@ -377,7 +385,8 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
         rules_of = partial(rulebook_of, spec, task_key(spec, start.run_id), task=own)
         turns = Turns(engine, rules_of, transcriber.post)
     dtype = str(engine.dtype).removeprefix("torch.")
-    plan = f"in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
+    by = "by vLLM " if isinstance(engine, VllmEngine) else ""
+    plan = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
     control.post(Ready(start.device, detokenizer.chats, plan))
     length_max = spec.data.sequence_length
     return RolloutProcess(control, memory, fragments, engine, detokenizer, length_max, turns)
@@ -395,43 +404,65 @@ def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
 
 def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
     spec, wanted = task.spec, Preferences.model_validate_json(start.preferences)
-    plan = _plan(start, spec, wanted)
-    limit_memory(start.device, int(plan.total_bytes / USABLE_SHARE) + KERNEL_BYTES)
-    limits = Limits(
-        cache_bytes=plan.cache_bytes, num_rows_max=start.rows_max, num_waiting_max=start.waiting_max
-    )
-    clock = time.process_time if start.device == "cpu" else time.perf_counter
-    is_exact = spec.rolls_out_exactly
     keep_kernels_in(Path(start.directory))
-    if start.backend == TORCH:
-        # An adapter may change faster than a CPU prefills, and no answer would then end.
-        recomputes = spec.rl is not None or spec.adapter is None
-        engine = partial(Engine, version=NO_VERSION, is_exact=is_exact, recomputes=recomputes)
-        model = task.policy(plan.precision, start.device)
-        return engine(model, limits, clock, drafter=SuffixDrafter())
-    if "4bit" in (wanted.precision, stored_precision(spec)):
-        raise UserError("vLLM cannot load a base in 4 bits; use --rollout-backend torch")
-    from p2pdiloco.rollout import vllm_engine, vllm_runner  # vLLM is optional.
-
-    if not vllm_runner.CAN_DRAFT:
-        control.post(Noted(f"vLLM drafts nothing without {install_command('arctic-inference')}"))
-    return vllm_engine.VllmEngine(
-        task.model(device=start.device) if is_exact else task.model(stored_precision(spec)),
+    if start.backend == VLLM:
+        try:
+            return _vllm_backend(start, task, wanted, control)
+        except (UserError, OSError, KeyError) as error:
+            why = f"its answer lacks {error}" if isinstance(error, KeyError) else error
+            control.post(Noted(f"rollouts use the built-in engine instead of vLLM: {why}"))
+        gc.collect()  # the model of the failed attempt
+    precision, limits = _plan(start, spec, wanted, TORCH)
+    return Engine(
+        task.policy(precision, start.device),
         limits,
-        clock,
-        length_max=spec.data.sequence_length,
+        time.process_time if start.device == "cpu" else time.perf_counter,
+        drafter=SuffixDrafter(),
         version=NO_VERSION,
-        is_exact=is_exact,
-        device=start.device,
-        dtype=wanted.precision and float_type(wanted.precision),
+        is_exact=spec.rolls_out_exactly,
+        # An adapter may change faster than a CPU prefills, and no answer would then end.
+        recomputes=spec.rl is not None or spec.adapter is None,
     )
 
 
-def _plan(start: Start, spec: RunSpec, wanted: Preferences) -> WorkerPlan:
+def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: WorkerSocket) -> Backend:
+    """Only an RL run replays, so in any other the worker's own model stays in its file's pages."""
+    spec = task.spec
+    if reason := why_not_vllm(spec, wanted.precision):
+        raise VllmFailed(reason)
+    precision, limits = _plan(start, spec, wanted, VLLM)
+    control.post(Noted("the rollout worker is starting vLLM, which can take some minutes"))
+    engine = VllmEngine(
+        task.policy(precision, start.device) if spec.rl else task.model(stored_precision(spec)),
+        limits,
+        time.perf_counter,
+        program=vllm_program(),
+        directory=Path(start.directory).resolve() / KERNELS_NAME / "vllm-server",
+        length_max=spec.data.sequence_length,
+        dtype=float_type(precision),
+        device=torch.device(start.device),
+    )
+    with ExitStack() as on_failure:
+        on_failure.callback(engine.close)
+        require_verifiable(engine, spec.data.sequence_length)
+        on_failure.pop_all()
+    atexit.register(engine.close)
+    engine.version = NO_VERSION
+    return engine
+
+
+def _plan(
+    start: Start, spec: RunSpec, wanted: Preferences, backend: str
+) -> tuple[Precision, Limits]:
+    """Also holds this process to the plan's memory."""
     device = measure_device(spec, start.device, start.threads)
     if device.traits.shares_host_memory:
         device = replace(device, free_bytes=min(device.free_bytes, start.budget_bytes))
-    return plan_worker(spec, device, wanted, start.backend, start.rows_max)
+    plan = plan_worker(spec, device, wanted, backend, start.rows_max)
+    limit_memory(start.device, int(plan.total_bytes / USABLE_SHARE) + KERNEL_BYTES)
+    return plan.precision, Limits(
+        cache_bytes=plan.cache_bytes, num_rows_max=start.rows_max, num_waiting_max=start.waiting_max
+    )
 
 
 if __name__ == "__main__":

@@ -127,6 +127,8 @@ def test_estimates_count_the_worker_where_it_runs() -> None:
     assert needs("tolerant", "cuda")[0] < 2 * GB
     assert needs("tolerant", "cpu")[0] < 7 * GB, "learner and worker map one file"
     assert needs("tolerant", "cpu", VLLM)[0] == needs("tolerant", "cpu")[0] + 2 * BASE
+    assert needs("tolerant", "cuda", VLLM)[1] >= needs("tolerant", "cuda")[1] + 2 * BASE, "replays"
+    assert needs(None, "cuda", VLLM) == needs(None, "cuda")
     assert needs(None, "cuda")[1] > needs(None, "cuda", "")[1] + 2 * BASE
 
 
