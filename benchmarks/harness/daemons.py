@@ -30,7 +30,7 @@ from p2pdiloco_daemon.node.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
 
 T = TypeVar("T")
 
@@ -152,7 +152,7 @@ class Daemon:
         for child in self.orphans():
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
-        for key in (SOCKET_OWNER, IDENTITY_FILE, PEER_KEY):
+        for key in (SOCKET_OWNER, SCORES_SOCKET, IDENTITY_FILE, PEER_KEY):
             remove_leftovers(self.directory / key)
 
 

@@ -16,7 +16,9 @@ import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, wait_until
+from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -96,6 +98,7 @@ def outcome_with_a_kill(
     for offset in range(3):
         assert f"http://127.0.0.1:{port + offset}/" in (tmp_path / "said").read_text()
     assert [status_of(port + offset) for offset in range(3)] == [None, None, None]
+    assert sockets_of(tmp_path / "demo" / "node-2" / SCORES_SOCKET) == []
     outcome: JsonObject = json.loads(output.splitlines()[-1])
     assert [node["end"] for node in outcome["nodes"]] == [None, "killed by SIGKILL", None]
     tokens = outcome["tokens"]

@@ -19,7 +19,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
 from p2pdiloco_daemon.demo.forked_command import written_order
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, Event, cli_command, parse_line
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 
@@ -115,6 +115,7 @@ async def end(nodes: Sequence[NodeProcess]) -> None:
     await stop([node.process for node in nodes])
     for node in nodes:
         remove_leftovers(node.directory / IDENTITY_FILE)
+        remove_leftovers(node.directory / SCORES_SOCKET)
 
 
 async def stop(processes: Sequence[Process | ForkedProcess]) -> None:

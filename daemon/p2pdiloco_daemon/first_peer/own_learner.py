@@ -16,9 +16,10 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
 from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SOCKET_OWNER, Request
+from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, Request
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.learner.score_budget import CHECK_SHARE
+from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 RETURN_S = 30.0
@@ -175,7 +176,8 @@ class OwnLearner:
 
     def _call(self, request: Request, *fds: int) -> socket.socket:
         """Returns a connection on which the request was sent. It never waits for the node."""
-        for path in sockets_of(self._node_directory / SOCKET_OWNER) if self._node_directory else ():
+        directory = self._node_directory
+        for path in sockets_of(directory / SCORES_SOCKET) if directory else ():
             node = socket.socket(socket.AF_UNIX)
             try:
                 node.setblocking(False)

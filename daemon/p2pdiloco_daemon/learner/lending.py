@@ -19,10 +19,10 @@ from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.listener import listening
+from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
-SOCKET_OWNER = "scores"
 READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
 """A `BUSY` learner is up, but its `score_budget` allows no score now."""
 BEAT_S = 0.5
@@ -95,7 +95,7 @@ class Lender:
 
 @asynccontextmanager
 async def lending(directory: Path) -> AsyncIterator[Lender]:
-    async with listening(directory / SOCKET_OWNER, (lender := Lender()).run):
+    async with listening(directory / SCORES_SOCKET, (lender := Lender()).run):
         yield lender
 
 

@@ -20,6 +20,7 @@ from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner import lending
 from p2pdiloco_daemon.learner.lending import Lender
 from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
+from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 
 pytestmark = pytest.mark.loopback
 
@@ -158,7 +159,7 @@ def test_a_node_is_held_until_the_first_peer_has_concluded(play: Play) -> None:
 def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node():
-            [path] = sockets_of(machine.directory / lending.SOCKET_OWNER)
+            [path] = sockets_of(machine.directory / SCORES_SOCKET)
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
             for words in (b"", b"s", b"GET / HTTP/1.1\r\n\r\n"):
                 with socket.socket(socket.AF_UNIX) as caller:
