@@ -1,6 +1,7 @@
 """Chooses the tests of a part or a slice, shares them out among the workers of `make test`, and
 keeps them off the system's bus."""
 
+import gc
 import os
 import re
 import time
@@ -17,9 +18,7 @@ collect_ignore = ["devices"]
 """`test_devices.py` runs them in a child."""
 
 SLICE_CASES, SLICE_S = 24, 50.0
-"""A slice has so many cases, and begins none after this time: `.ci/run` has 90 s to spare."""
-
-_STARTED = time.monotonic()
+"""A slice has so many cases, and begins none after this CPU time: it runs beside other jobs."""
 
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
@@ -48,8 +47,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=_allowed_s, reverse=True)
 
 
+def pytest_collection_finish() -> None:
+    """Each `gc.collect` of the product would otherwise spend a second on the imported modules."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.config.getoption("slice") and time.monotonic() - _STARTED > SLICE_S:
+    if item.config.getoption("slice") and time.process_time() > SLICE_S:
         pytest.skip("the slice's time is up")
 
 

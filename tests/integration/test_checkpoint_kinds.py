@@ -177,17 +177,17 @@ def test_a_run_of_an_earlier_release_keeps_its_tensors(
     has_tower = kind in WITH_TOWERS
     original = model_with_tower(kind) if has_tower else tiny_model(kind, **TEXT_MODELS[kind])
     write_checkpoint(BASE, original)
-    task, _ = start(adapter)
+    new, _ = start(adapter)
     earlier = AutoModelForCausalLM.from_pretrained(BASE)
     if adapter:
         get_peft_model(earlier, LoraConfig(target_modules="all-linear"))
     shapes = parameter_shapes(earlier)
     tensors = tuple(TensorLayout(name=name, shape=shape) for name, shape in shapes.items())
-    signed = task.spec.genesis.model_copy(
+    signed = new.spec.genesis.model_copy(
         update={"tensors": tensors, "config": config_table(earlier)}
     )
-    task = open_task(task.spec.model_copy(update={"genesis": signed}), task.files)
-    assert set(names(task)) != set(start(adapter)[0].spec.genesis.tensor_names)
+    task = open_task(new.spec.model_copy(update={"genesis": signed}), new.files)
+    assert set(names(task)) != set(names(new))
     assert parameter_shapes(task.model()) == shapes
 
 
