@@ -9,30 +9,43 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 export OMP_NUM_THREADS ?= 1
 export GOMP_SPINCOUNT ?= 0
 
-# All tests: by as many workers as there are cores (WORKERS=0: one after the other), see
-# tests/conftest.py.
+# The quick set: the library without its long folders, the numerics, the docs, and one real swarm.
+# `make test-rest` runs whatever this leaves out.
+LONG := $(addprefix tests/library/,data rollout simulation)
+QUICK := $(filter-out $(LONG),$(wildcard tests/library/[a-z]*)) tests/golden tests/test_docs.py \
+	tests/integration/test_invite_alone.py
+
+# Each target records how long its tests took.
+PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
+
+# As many workers as there are cores (WORKERS=0: one after the other), see tests/conftest.py.
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install demo test test-slice test-all test-gpu check style types imports site format docs clean
+.PHONY: help install example demo test test-rest test-slice test-all test-gpu coverage check style types imports site format docs clean
 
 help:
+	@echo "make example  teach a real model the chats of examples/chats.jsonl, on this machine alone"
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
-	@echo "make test     the tests, with a sample of the seeds (TESTS=tests/library for some)"
+	@echo "make test     the quick set, in about three minutes (TESTS=tests/daemon for others)"
+	@echo "make test-rest the other tests, with a sample of the seeds"
 	@echo "make test-slice a minute of further seeds, drawn by the commit (COMMIT=... for another's)"
 	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
+	@echo "make coverage test-all, and the lines that it runs, in _build/coverage"
 	@echo "make check    style, types, import rules, and the site of the manual"
 	@echo "make format   rewrite the sources as 'make style' wants them"
 	@echo "make docs     regenerate the references of commands, spec keys and status"
 	@echo "make site     build the manual with navigation and search, in _build/site"
 	@echo "make install  the command $(BIN)/p2pdiloco"
 
-# torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
 # An existing environment keeps its Python: venv would mix the two.
-$(VENV)/installed: pyproject.toml constraints.txt
+$(BIN)/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "p2pdiloco needs Python 3.11 or newer, found %s; make PYTHON=python3.12 names another one" % sys.version.split()[0])'
-	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv $(VENV)
+
+# torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
+$(VENV)/installed: pyproject.toml constraints.txt | $(BIN)/pip
 	$(PIP) install --quiet "pip>=25.1"
 	$(PIP) install --quiet --constraint constraints.txt torch==2.13.0
 	$(PIP) install --quiet --constraint constraints.txt --editable .
@@ -44,22 +57,34 @@ $(VENV)/installed-dev: $(VENV)/installed
 
 install: $(VENV)/installed
 
+example: $(VENV)/installed
+	@mkdir -p _build
+	$(BIN)/p2pdiloco train _build/example.toml --model HuggingFaceTB/SmolLM2-135M-Instruct \
+		--data examples/chats.jsonl --listen 127.0.0.1
+	@echo "ask it yourself: $(BIN)/p2pdiloco sample _build/example-model"
+
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
 test: $(VENV)/installed-dev
-	$(BIN)/python -m pytest -m "not exhaustive" $(or $(TESTS),$(AT_ONCE))
+	$(PYTEST) -m "not exhaustive" $(or $(TESTS),$(AT_ONCE) $(QUICK))
+
+test-rest: $(VENV)/installed-dev
+	$(PYTEST) -m "not exhaustive" $(AT_ONCE) $(addprefix --ignore=,$(QUICK))
 
 # Only the simulator's seeds, which give the same history on every machine.
 COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null || date +%F)
 test-slice: $(VENV)/installed-dev
-	$(BIN)/python -m pytest -v -m "further_seed and not slow" --slice=$(COMMIT) tests/library/simulation
+	$(PYTEST) -v -m "further_seed and not slow" --slice=$(COMMIT) tests/library/simulation
 
 test-all: $(VENV)/installed-dev
-	$(BIN)/python -m pytest $(if $(PART),--part=$(PART)) $(or $(TESTS),$(AT_ONCE))
+	$(PYTEST) $(if $(PART),--part=$(PART)) $(or $(TESTS),$(AT_ONCE))
 
 test-gpu: $(VENV)/installed-dev
-	$(BIN)/python -m pytest tests/devices --device=$(or $(DEVICE),auto)
+	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
+
+coverage: PYTEST += --cov --cov-report=term:skip-covered --cov-report=html
+coverage: test-all
 
 check: style types imports site
 

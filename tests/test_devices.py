@@ -16,6 +16,8 @@ def test_every_device_path_works_on_the_stand_in(
 ) -> None:
     markers = pytestconfig.getoption("markexpr")
     options = ["-q", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    if durations := pytestconfig.getoption("xmlpath"):
+        options.append(f"--junitxml={Path(durations).with_suffix('.devices.xml')}")
     command = [sys.executable, "-m", "pytest", *options, "-m", markers, "tests/devices"]
     child = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if child.returncode:

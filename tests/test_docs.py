@@ -1,11 +1,13 @@
 """Pages and source refer only to what exists, and the generated references are current."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
 
 from docs import generate
+from p2pdiloco_daemon.cli.main import build_parser
 
 ROOT = Path(__file__).parent.parent
 PATTERNS = ("*.md", "docs/**/*.md", "benchmarks/**/*.md")
@@ -75,6 +77,14 @@ def test_pages_that_the_source_cites_exist() -> None:
 def test_the_readme_links_to_every_page_of_the_manual() -> None:
     linked = {link.partition("#")[0] for link in RELATIVE_LINK.findall(prose(ROOT / "README.md"))}
     assert {str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")} - linked == set()
+
+
+@pytest.mark.parametrize("name", ["README.md", "Makefile"])
+def test_the_example_s_command_can_be_pasted_in_a_clone(name: str) -> None:
+    text = (ROOT / name).read_text("utf-8").replace("\\\n", "")
+    [words] = re.findall(r"p2pdiloco (train .*)", text)
+    [data] = build_parser(["train"]).parse_args(shlex.split(words)).data
+    assert (ROOT / data).is_file()
 
 
 @pytest.mark.parametrize("name", generate.PAGES)

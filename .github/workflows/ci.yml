@@ -28,3 +28,8 @@ jobs:
         with:
           persist-credentials: false
       - run: .ci/run
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v6
+        with:
+          name: durations
+          path: _build/durations

@@ -1,4 +1,4 @@
-# The quick tests with the newest Python, and the newest dependencies that pyproject.toml admits.
+# The tests of `.ci/run` with the newest Python, and the newest admitted dependencies.
 name: Newest
 
 on:

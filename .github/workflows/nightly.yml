@@ -28,3 +28,27 @@ jobs:
         with:
           persist-credentials: false
       - run: .ci/nightly
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v6
+        with:
+          name: part-${{ matrix.part }}
+          path: |
+            _build/durations
+            _build/coverage/data
+
+  coverage:
+    needs: test-all
+    if: ${{ !cancelled() }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v7
+        with:
+          path: _build/parts
+      - run: |
+          pipx install "$(grep '^coverage==' constraints.txt)"
+          coverage combine _build/parts/*/coverage/data
+          coverage report --format=markdown --skip-covered >>"$GITHUB_STEP_SUMMARY"

@@ -1,4 +1,4 @@
-"""Specs of which `make test` runs a new run's, and `make test-all` also each release's."""
+"""Specs of which `.ci/run` runs a new run's, and `make test-all` also each release's."""
 
 import pytest
 
