@@ -9,7 +9,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, parse_json
 from p2pdiloco.data.decoding import split_lines
-from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError
+from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.rows import Shapes
@@ -71,7 +71,7 @@ class JsonRows:
         except (ValueError, RecursionError) as error:
             origin = f"{self._place}, line {cursor.line(error)}"
             cause = json_problem(error, "the file")
-            if number or cause == TOO_LARGE:
+            if number or isinstance(error, RowTooLargeError):
                 after = f"after row {number}, " if number else ""
                 raise UserError(f"{origin}: {after}{cause}") from error
             yield origin, RowError(cause)
@@ -104,7 +104,7 @@ class JsonRows:
                 fields[key] = cursor.value()
                 num_characters += len(key) + cursor.offset - start
             if num_characters > ROW_CHARACTERS_MAX:
-                raise RowError(TOO_LARGE)
+                raise RowTooLargeError(TOO_LARGE)
             if number > KEYS_MAX:
                 raise RowError(f"an object has more than {KEYS_MAX:,} keys; put rows in an array")
         if not is_wrapper or self._has_shape(fields):
@@ -185,7 +185,7 @@ class _Cursor:
 
     def value(self) -> JsonValue:
         if (parsed := self._parse(ROW_CHARACTERS_MAX)) is None:
-            raise RowError(TOO_LARGE)
+            raise RowTooLargeError(TOO_LARGE)
         value, self._index = parsed
         return value
 

@@ -27,5 +27,9 @@ class RowError(ValueError):
     """A row cannot be used. The message is the cause, without the place."""
 
 
+class RowTooLargeError(RowError):
+    """A row is beyond `ROW_CHARACTERS_MAX`."""
+
+
 class NothingToLearnError(RowError):
     """A row says itself that it is not to be learnt, which is no fault of its file."""

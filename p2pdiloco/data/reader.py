@@ -153,7 +153,9 @@ class FileReader(ABC, Generic[R]):
         data = self._data
         if data.eval_paths and data.paths == data.eval_paths:
             return  # these are the validation files
-        advice = " (data.eval_paths, or --eval-data, holds it out)" * (data.source == "files")
+        advice = (
+            " (data.eval_paths, or --eval-data, holds it out)" if data.source == "files" else ""
+        )
         self._report.warn(f"a file that is named like test data is trained on{advice}", place)
 
     def _content(

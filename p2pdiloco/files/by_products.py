@@ -70,7 +70,7 @@ def by_products(
         places = ((f, p) for f in files if f not in found for p in below[f] if tells(p, f))
         more = {file: (cause, place) for file, place in places}
         others = (f for f in files if not (f in found or f in more or f.suffix.lower() in _NO_DATA))
-        if cause == MODEL or any(others):
+        if tells is is_model or any(others):
             found |= more
     return found
 

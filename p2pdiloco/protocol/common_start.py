@@ -71,7 +71,7 @@ class CommonStart:
         if missing > 0 and (unused := self.invites.unused):
             invites = "invites" if unused[1:] else "invite"
             parts.append(f"nobody has used the {invites} of {name_list(unused)}")
-        remedy = " `p2pdiloco start` starts without them." * node.config.is_observer
+        remedy = " `p2pdiloco start` starts without them." if node.config.is_observer else ""
         return f"Waiting to start: {'; '.join(parts)}.{remedy}"
 
     def _name(self, member: Member) -> str:

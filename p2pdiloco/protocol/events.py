@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
@@ -115,6 +116,14 @@ class ContributionPrepared:
     num_bytes: int
     payload_digest: str = ""
     """The payload's digest, which a robust run needs here and in the events below."""
+
+
+class DeclineReason(StrEnum):
+    """Why a learner has no contribution. Peers get the value, and only show it."""
+
+    NO_NEW_STEP = "the learner has not finished a step since the last merge"
+    NOT_RUNNING = "the learner is not running"
+    DIED = "the learner died"
 
 
 @dataclass(frozen=True, slots=True)

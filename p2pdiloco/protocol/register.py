@@ -1,6 +1,7 @@
 """What a node knows of one fragment. Each fragment is an independent register."""
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -52,6 +53,14 @@ class PendingCatchUp:
         return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
 
 
+class RevertCause(Enum):
+    UNSOUND = auto()
+    """The lineage is discredited, fails its check, or is not the sealed one."""
+    ABANDONED = auto()
+    """This node is convicted, and all others have left its lineage."""
+    ORDERED = auto()
+
+
 @dataclass(slots=True)
 class Revert:
     """A pending return to an earlier state: the merges from `version` on are to be undone."""
@@ -60,6 +69,7 @@ class Revert:
     reason: str
     deadline: float | None
     """When the fragment goes on as it is. An order of the owner has none."""
+    cause: RevertCause = RevertCause.UNSOUND
 
 
 @dataclass(slots=True)

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import PrepareContribution
+from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.machine import ENCODE_S, Machine
-from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 
 LEARNER_START_S = 0.5
 LEARNER_RESTART_S = 1.0
@@ -34,7 +34,7 @@ class Training:
         ending = [learner.ending[p] for p in sorted(learner.ending)]
         world.handle(machine, events.LearnerStopped("killed"))
         for round_id in asked:
-            world.handle(machine, events.ContributionFailed(round_id, "the learner died"))
+            world.handle(machine, events.ContributionFailed(round_id, DeclineReason.DIED))
         for action in ending:
             world.mixings.fail(machine, action)
         world.soon(machine, LEARNER_RESTART_S, lambda: self.start(machine))
@@ -67,7 +67,7 @@ class Training:
             learner.asked[p] = action.round
             self._snapshot(machine, p)
         else:
-            failed = events.ContributionFailed(action.round, NO_NEW_STEP)
+            failed = events.ContributionFailed(action.round, DeclineReason.NO_NEW_STEP)
             self.world.soon(machine, 0.0, lambda: self.world.handle(machine, failed))
 
     def ask(self, machine: Machine, round_id: RoundId, hold: bool) -> None:

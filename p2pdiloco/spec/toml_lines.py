@@ -105,4 +105,4 @@ def _statement_start(lines: Sequence[str], index: int) -> int:
 def _shown(lines: Sequence[str], index: int) -> str:
     line = lines[index].strip(" \t\r").expandtabs(1)
     start = escaped(line[:LINE_CHARACTERS_MAX])
-    return f"\n  line {index + 1}: {start}{' ...' * (len(line) > LINE_CHARACTERS_MAX)}"
+    return f"\n  line {index + 1}: {start}{' ...' if len(line) > LINE_CHARACTERS_MAX else ''}"

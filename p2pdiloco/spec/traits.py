@@ -54,6 +54,10 @@ class TaskTraits:
     """The reason why no first peer can compute a held-out loss, if there is one."""
 
     @property
+    def has_held_out(self) -> bool:
+        return not self.why_unscored
+
+    @property
     def generates_text(self) -> bool:
         return self.pipeline_tag == "text-generation"
 

@@ -37,7 +37,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         follows_progress=spec.sync.adaptive,
         is_robust=spec.security.robust,
         by_invite=spec.security.by_invite,
-        has_held_out=not spec.traits.why_unscored,
+        has_held_out=spec.traits.has_held_out,
         shares_data=spec.shares_data,
         step_tokens_max=spec.step_tokens_max,
         deck=deck_of(spec, me),

@@ -27,6 +27,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.protocol.backoff import Backoff, backoff_s
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient
+from p2pdiloco_bootstrap.libp2p.reach import Reach
 from p2pdiloco_bootstrap.libp2p.relay import reserve
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
@@ -130,17 +131,17 @@ class Reachability:
     def sentence(self) -> str:
         """Describes the reachability for the log and the status page."""
         if not self.needs_relays:
-            return "other nodes can dial this one"
+            return Reach.DIRECT.value
         known = {
             True: "only nodes with IPv6 are known to dial this one",
             False: "nobody can dial this node",
-            None: "nobody has tried to dial this node",
+            None: Reach.UNTESTED.value,
         }[self.dialable]
         if self._slots:
             relays = " and ".join(short_id(relay) for relay in self._slots)
             known = "if nobody can dial" if self.dialable is None else known
-            return f"{known}, it is reached through {relays}"
-        outcome = ": it can only dial others" if self.dialable is False else ""
+            return f"{known}, {Reach.RELAYED} {relays}"
+        outcome = f": {Reach.OUTBOUND_ONLY}" if self.dialable is False else ""
         return f"{known}, and it has found no relay yet{outcome}"
 
     async def maintain(self) -> None:

@@ -164,7 +164,8 @@ class Leader:
             )
         elif self._problem and self._session.server.has_model:
             lost = f", and the run's weights have replaced the last {self._num_unmerged} steps"
-            self._say(f"attached again{lost * (not self.is_held)}; status page at {self.page_url}")
+            lost = "" if self.is_held else lost
+            self._say(f"attached again{lost}; status page at {self.page_url}")
             self._problem, self._num_unmerged = None, 0
 
     def _reattach(self) -> None:

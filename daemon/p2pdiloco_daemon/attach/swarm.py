@@ -222,8 +222,8 @@ class Swarm:
         for daemon in self._membership.daemons:
             daemon.take_warnings()  # those of the wait are over
         if not leader.is_finished:
-            name = self._membership.spec.name
-            whose = ", whose weights have replaced the model's" * self._membership.has_overwritten
+            name, has_overwritten = self._membership.spec.name, self._membership.has_overwritten
+            whose = ", whose weights have replaced the model's" if has_overwritten else ""
             self._tell(f"attached to the run {name}{whose}; status page at {leader.page_url}")
         return leader.is_finished
 

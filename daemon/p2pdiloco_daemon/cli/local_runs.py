@@ -63,7 +63,9 @@ class LocalPeer:
     started_at: float
 
     def __str__(self) -> str:
-        return printable(str(self.directory)) + " (of `train`)" * is_owners(self.directory)
+        return printable(str(self.directory)) + (
+            " (of `train`)" if is_owners(self.directory) else ""
+        )
 
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":

@@ -137,7 +137,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         words = with_whole_invite(words)
     arguments, unknown = parser.parse_known_args(words)
     if unknown:
-        advice = "; --set KEY=VALUE sets any key of the run's file" * hasattr(arguments, "set")
+        advice = "; --set KEY=VALUE sets any key of the run's file" if "set" in arguments else ""
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
     return arguments
 

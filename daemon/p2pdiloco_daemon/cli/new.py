@@ -248,7 +248,7 @@ def described_draft(
     if arguments.model and not is_rl and not (end.tokens or end.epochs):
         epochs = draft.end.epochs or FINE_TUNING_EPOCHS
         end = end if arguments.own_data else end.model_copy(update={"epochs": float(epochs)})
-        why = ", so that its few chats are learnt by heart" * (epochs > FINE_TUNING_EPOCHS)
+        why = ", so that its few chats are learnt by heart" if epochs > FINE_TUNING_EPOCHS else ""
         notes.append(_DEFAULT_END.format(f"{epochs:g} epochs{why}") if end.epochs else _NO_END)
     if draft.data.dataset:
         notes.append(

@@ -205,7 +205,9 @@ def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
 
 def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
     """Returns its other options. The owner agrees to its own code and data."""
-    words = [f"--listen={arguments.listen}:0", *["--forget=all"] * ("all" in arguments.forget)]
+    words = [f"--listen={arguments.listen}:0"]
+    if "all" in arguments.forget:
+        words.append("--forget=all")
     if arguments.no_upnp:
         words.append("--no-upnp")
     elif "no-upnp" in arguments.forget:

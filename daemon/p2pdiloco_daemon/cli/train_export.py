@@ -80,7 +80,7 @@ class FinalExport:
 
     async def write(self, may_score: bool = True) -> None:
         model, closing = await asyncio.to_thread(self._prepare)
-        options = [f"--from={model.source}", *["--no-evaluate"] * (not may_score)]
+        options = [f"--from={model.source}", *([] if may_score else ["--no-evaluate"])]
         failed = "the model is not exported, but kept"
         if await _export(model.folder, options):
             failed = await self._pass_on(model, options)

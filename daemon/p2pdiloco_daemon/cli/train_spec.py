@@ -67,7 +67,7 @@ def spec_file_for(arguments: argparse.Namespace) -> Path:
         if not (reason := _why_other(path, arguments)):
             return path
         print(f"{path} {reason}, and is left alone")
-    options = [*settings_in(arguments), *["end.epochs"] * bool(arguments.epochs)]
+    options = [*settings_in(arguments), *(["end.epochs"] if arguments.epochs else [])]
     return _written(path, *_draft(path, arguments), options)
 
 

@@ -4,6 +4,7 @@ import re
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
+from p2pdiloco_bootstrap.libp2p.reach import Reach
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.finding import Finding, Level
@@ -69,9 +70,10 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
     restart = "ask the owner to start `p2pdiloco bootstrap` again"
     is_here = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
     if all(_PRIVATE.match(each.address) for each in attempts) and not (is_here and is_refused):
+        inside = f"; if you are on it, {restart}" if is_refused else ""
         return (
             "these are addresses of a private network: join its VPN, or ask the owner for a public "
-            f"one (--announce) or a relay (--relay){f'; if you are on it, {restart}' * is_refused}"
+            f"one (--announce) or a relay (--relay){inside}"
         )
     if is_refused:
         return restart
@@ -169,9 +171,9 @@ def _reach_of_node(status: JsonObject) -> Finding:
         if not status["network"]["connected"]:
             return Finding("reach", Level.SKIPPED, "the node's network process is restarting")
         return Finding("reach", Level.OK, "from this machine only: the node listens on loopback")
-    if "nobody has tried" in sentence:
+    if (reach := Reach.of(sentence)) is Reach.UNTESTED:
         return Finding("reach", Level.SKIPPED, sentence)
-    if "can only dial others" in sentence:
+    if reach is Reach.OUTBOUND_ONLY:
         return Finding("reach", Level.WARNING, f"not at all: {sentence}", _FORWARD)
-    how = "by relay" if "reached through" in sentence else "directly"
+    how = "by relay" if reach is Reach.RELAYED else "directly"
     return Finding("reach", Level.OK, f"{how}: {sentence}")

@@ -233,7 +233,7 @@ class Evaluator:
         logger.warning("%s", self._comparison_problem)
 
     def _keep(self, scores: Scores, tokens: int, measured: Measured) -> None:
-        earlier = scores.precisions or ("float32",) * bool(self._scores.curve)  # of older releases
+        earlier = scores.precisions or (("float32",) if self._scores.curve else ())  # old releases
         precisions, disk = tuple(dict.fromkeys((*earlier, measured.precision))), self._storage.disk
         self._scores = scores.model_copy(update={"precisions": precisions})
         disk.save("scores", write_model, self._path, self._scores)

@@ -88,4 +88,5 @@ class RunRewards:
 
 def _transcript(episode: Episode) -> str:
     turns = "".join(f"\n{turn.prompt}{turn.answer}" for turn in episode.turns)
-    return f"--- step {episode.step}, reward {episode.reward}{', cut' * episode.is_cut}{turns}"
+    cut = ", cut" if episode.is_cut else ""
+    return f"--- step {episode.step}, reward {episode.reward}{cut}{turns}"

@@ -98,7 +98,7 @@ SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findi
 
 def why_unscored(spec: RunSpec) -> str | None:
     """Returns why no first peer can score this run's model, if that is so."""
-    if spec.traits.why_unscored and not spec.traits.rolls_out:
+    if not (spec.traits.has_held_out or spec.traits.rolls_out):
         return spec.traits.why_unscored
     if spec.data.source == "own":
         return "the members keep their data to themselves; their pages show their held-out loss"

@@ -416,7 +416,7 @@ class Learner(Supervisor[Command, Message]):
 
     async def score(self, anchors: Sequence[Vector]) -> Measured | None:
         """Returns the held-out score of these values, or None if the run has none."""
-        if self._options.spec.traits.why_unscored:
+        if not self._options.spec.traits.has_held_out:
             return None
         return (await self.examine(anchors, wants_answers=False)).measured
 

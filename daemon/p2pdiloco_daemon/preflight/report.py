@@ -19,6 +19,7 @@ from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
 from p2pdiloco_daemon.rl.user_code.contents import Contents
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 GOSSIP_LACKS = "no robust merges and no `rollback`: one bad member can spoil the model"
@@ -166,7 +167,10 @@ class GgufFacts(BaseModel):
 
     def line(self) -> str:
         how = "; llama.cpp's converter takes the model's settings and tokenizer"
-        return self.problem or f"--gguf, for Ollama, has all it needs{how * self.uses_converter}"
+        return (
+            self.problem
+            or f"--gguf, for Ollama, has all it needs{how if self.uses_converter else ''}"
+        )
 
 
 class Report(BaseModel):
@@ -370,7 +374,8 @@ def _forecast_line(forecast: Forecast) -> str:
     verdict = ", ".join(f"{rounded_down(factors[mbit])} at {mbit}" for mbit in factors)
     verdict = f"speed-up {verdict} Mbit/s"
     if too_slow := [mbit for mbit, factor in factors.items() if factor < 1 + GAIN_MIN]:
-        verdict += "; train alone" + f" at {max(too_slow)} or less" * (len(too_slow) < len(factors))
+        where = f" at {max(too_slow)} or less" if len(too_slow) < len(factors) else ""
+        verdict += f"; train alone{where}"
     return f"  {forecast.num_members} take {duration(forecast.run_s)}: {verdict}"
 
 
@@ -435,7 +440,7 @@ def _held_out_lines(data: DataFacts) -> list[str]:
     if data.validation_files is None:
         copies = f"left out: {data.num_copies:,} more that repeat held-out ones"
         return [copies] if data.num_copies else []
-    count = f"{data.num_validation:,} example{'s' * (data.num_validation > 1)}"
+    count = plural(data.num_validation, "example")
     if data.num_held_out < data.num_validation:
         count = f"an even sample of the {count}"
     return [
@@ -456,7 +461,7 @@ def _prompt_lines(code: CodeFacts) -> list[str]:
 
 
 def _code_lines(code: CodeFacts) -> list[str]:
-    tools = f"; {count} tool{'s' * (count > 1)}" if (count := len(code.contents.tools)) else ""
+    tools = f"; {plural(count, 'tool')}" if (count := len(code.contents.tools)) else ""
     return [
         f"{shown(code.name)}: rewards from {shown(', '.join(code.contents.rewards))}{tools}",
         (

@@ -396,13 +396,13 @@ def _isolated(facts: Facts) -> Finding | None:
     trains = not (facts.learner_death or facts.learner_still_s or waits)
     if not (facts.isolation_reason or (facts.num_silent and trains)):
         return None
-    locally = f": training locally, {facts.activity_alone}, and looking for the others" * trains
+    locally = f": training locally, {facts.activity_alone}, and looking for the others"
     why, remedy = _why_out_of_reach(facts)
     outlook = "Merging resumes as soon as another node answers."
     if facts.stops_in_s:
         minutes = plural(math.ceil(facts.stops_in_s / 60), "minute")
         outlook = f"Unless a peer answers, training stops in {minutes}. {_TRAIN_ALONE}"
-    headline = f"No other node can be reached{locally}."
+    headline = f"No other node can be reached{locally if trains else ''}."
     return Finding.of(Cause.ISOLATED, headline, why, f"{remedy} {outlook}")
 
 
@@ -530,7 +530,7 @@ def _error_summary(reason: str) -> str:
 
 
 def _advice_on_death(reason: str) -> str:
-    if "out of memory" in reason.lower():
+    if "out of memory" in reason.lower():  # in a child's stderr, words are all there is
         return "If this keeps happening, close other programs or give the node more memory."
     return "The cause is on this machine. The node tries again by itself, so mending it is enough."
 

@@ -106,9 +106,8 @@ def losses_of(status: Status) -> Iterator[str]:
     """Yields the newest figures that say how good the model is."""
     if status.overview:
         if curve := status.overview.evaluation.curve:
-            yield f"{status.run.scored_on} loss {curve[-1][1]:.3f}" + " at the start" * (
-                not curve[-1][0]
-            )
+            tokens, loss = curve[-1]
+            yield f"{status.run.scored_on} loss {loss:.3f}{'' if tokens else ' at the start'}"
         if (accuracy := status.overview.evaluation.accuracy) is not None:
             yield f"{status.run.accuracy_name} {accuracy:.0%}"
         if curve := status.overview.evaluation.reward_curve:

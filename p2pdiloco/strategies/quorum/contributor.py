@@ -10,6 +10,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, witnesses
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
+from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
@@ -22,7 +23,6 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 NOT_IN_TIME = "ready, but not before the round closed"
 DISCOUNTED = "merged, but beyond the bounds on what counts"
-NO_NEW_STEP = "the learner has not finished a step since the last merge"
 OLD_FENCE = "an old term or attempt"
 ATTEMPT_LEAP_MAX = 2**24
 """The largest jump in attempts that is accepted. A restarted node counts from 0, but timeouts would
@@ -117,12 +117,12 @@ def _reason_not_to_offer(
     if node.is_closed(register):
         return "the fragment has had its last merge"
     if not node.learner_alive:
-        return "the learner is not running"
+        return DeclineReason.NOT_RUNNING
     if node.standstill.is_stalled and not node.is_slow:  # a slow one offers its last snapshot
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # its first step would be overwritten
     if (node.is_slow or is_too_late) and register.installed != register.version:
-        return NO_NEW_STEP
+        return DeclineReason.NO_NEW_STEP
     return None
 
 
@@ -139,7 +139,8 @@ def decline(
     """Declines the round. A slow learner, or one with an empty share of rollouts, still signs it as
     a witness if `parent` is our head."""
     register, witness = node.registers[round_id.fragment], None
-    is_at_work = reason == NO_NEW_STEP and node.is_slow and not node.standstill.is_stalled
+    lacks_step = reason is DeclineReason.NO_NEW_STEP
+    is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
@@ -165,7 +166,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
         resume_for_last_step(node)
         has_stopped = node.is_ending or node.learner.is_resting
         if has_stopped and not (register.steps or node.lacks_last_step(register)):
-            failed(node, events.ContributionFailed(offer.round, NO_NEW_STEP))
+            failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
             return
         offer.preparing = True
         density = node.density(
@@ -215,7 +216,7 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
         if register.installed is not None:
             _settle(node, register, register.installed + 1, LEARNER_DIED)
         if offer and not register.offer and offer.round.version > register.version:
-            decline(node, offer.synchronizer, offer.round, "the learner died")
+            decline(node, offer.synchronizer, offer.round, DeclineReason.DIED)
         register.installed, register.handed, register.steps = None, None, 0
 
 

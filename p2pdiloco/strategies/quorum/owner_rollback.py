@@ -16,7 +16,7 @@ from p2pdiloco.protocol.actions import DropContribution
 from p2pdiloco.protocol.learner import hand_over
 from p2pdiloco.protocol.lineage import Record, describe
 from p2pdiloco.protocol.orders import Order, Target, targets_of
-from p2pdiloco.protocol.register import Revert
+from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -64,12 +64,12 @@ class OwnerRollback:
 
     def _review(self, register: QuorumRegister) -> None:
         node, p = self.node, register.index
-        is_reverting = register.revert is not None and register.revert.reason == GOING_BACK
+        is_reverting = register.revert is not None and register.revert.cause is RevertCause.ORDERED
         if p in self._stale or not (is_reverting or _obeys(node, register)):
             self._stale.discard(p)
             node.going_back.add(p)
             node.note(f"fragment {p} goes back to v{_target(node, p).version}: {GOING_BACK}")
-            self._revert(register, Revert(1, GOING_BACK, deadline=None))
+            self._revert(register, Revert(1, GOING_BACK, deadline=None, cause=RevertCause.ORDERED))
         elif not is_reverting:
             node.going_back.discard(p)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
-from p2pdiloco.protocol.register import Revert
+from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -23,7 +23,6 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 REVERT_S = 20.0
 """How long a rollback waits for a sound lineage, before the fragment goes on as it is."""
 USURPED_WINDOW = 64
-ABANDONED = "the others have left this lineage"
 
 
 class Rollbacks:
@@ -68,11 +67,18 @@ class Rollbacks:
             if is_heavier and not (register.pursuit or register.revert):
                 self.begin(register, 1, "the run has ended with another model")
 
-    def begin(self, register: QuorumRegister, version: int, why: str) -> None:
+    def begin(
+        self,
+        register: QuorumRegister,
+        version: int,
+        why: str,
+        cause: RevertCause = RevertCause.UNSOUND,
+    ) -> None:
         """Begins to undo the fragment's merges from `version` on."""
         node = self.node
         node.note(f"fragment {register.index} is being rolled back: {why}")
-        self._revert(register, Revert(version, why, node.now + REVERT_S * node.membership.slowness))
+        deadline = node.now + REVERT_S * node.membership.slowness
+        self._revert(register, Revert(version, why, deadline, cause))
 
     def _check_timeout(self, register: QuorumRegister) -> None:
         """Ends a rollback that has timed out. The state is then reloaded like a damaged one."""
@@ -102,7 +108,8 @@ class Rollbacks:
         heads = [h.heads[register.index] for member, h in heard if member.peer not in node.faulty]
         forks = [h for h in heads if h.version > 0 and chain.digest_at(h.version) != h.digest]
         if heads and forks == heads and max(head.weight for head in heads) < chain.weight:
-            self.begin(register, chain.version, ABANDONED)
+            why = "the others have left this lineage"
+            self.begin(register, chain.version, why, RevertCause.ABANDONED)
 
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
@@ -136,7 +143,7 @@ def sound_part(
         return None
     if node.end.sealed_by:
         return records if page.peer == node.end.sealed_by else None
-    is_abandoned = revert is not None and revert.reason == ABANDONED
+    is_abandoned = revert is not None and revert.cause is RevertCause.ABANDONED
     if page.peer in node.faulty and (page.peer != node.me or is_abandoned):
         return None
     if not node.faulty or chain is None:

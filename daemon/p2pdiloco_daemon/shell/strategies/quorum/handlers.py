@@ -9,9 +9,9 @@ from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.optim.bounds import OTHERS_MIN, size_of
 from p2pdiloco.optim.screening import Responses, direction_findings, size_findings
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import describe
-from p2pdiloco.strategies.quorum.contributor import NO_NEW_STEP
 from p2pdiloco_bootstrap.http.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
@@ -75,20 +75,20 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.post(events.ContributionFailed(asked.round, event.reason))
             case learners.Died():
                 for asked in self._snapshots.values():
-                    self._shell.post(events.ContributionFailed(asked.round, "the learner died"))
+                    self._shell.post(events.ContributionFailed(asked.round, DeclineReason.DIED))
                 self._snapshots.clear()
         super().on_learner(event)
 
     def _ask_for_snapshot(self, action: actions.PrepareContribution) -> None:
         learner, p, base = self._shell.learner, action.round.fragment, action.round.version - 1
         if learner is None:
-            self._shell.post(events.ContributionFailed(action.round, "the learner is not running"))
+            self._shell.post(events.ContributionFailed(action.round, DeclineReason.NOT_RUNNING))
         elif not action.at_once:
             self._snapshots[learner.snapshot(p, base, hold=action.hold)] = action
         elif last := learner.last_snapshot(p, base):
             self._start_encoding(action, last)
         else:
-            self._shell.post(events.ContributionFailed(action.round, NO_NEW_STEP))
+            self._shell.post(events.ContributionFailed(action.round, DeclineReason.NO_NEW_STEP))
 
     def _start_encoding(
         self, action: actions.PrepareContribution, taken: learners.Snapshot
