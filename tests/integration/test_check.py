@@ -203,6 +203,7 @@ def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch)
     unloaded = check(LORA)
     assert roomy.genesis == tight.genesis == unloaded.genesis
     text = "\n".join(unloaded.report.lines())
+    assert text.startswith("verdict  the run can be signed; no step was tried")
     assert "(2 bytes are free)" in text and "it was not checked that" in text
     assert "step     not tried" in text and "not rebuilt" in text and "4 gaming cards" in text
 
@@ -295,6 +296,10 @@ def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     [warning] = report.warnings
     assert "unlikely to beat one of them alone" in warning and "longer, or train on" in warning
     assert sum("the run is too short" in line for line in report.lines()) == 2
+    verdict, swarm, *_ = report.lines()
+    assert verdict == "verdict  the run can be trained; see 1 warning below"
+    assert swarm.endswith("are unlikely to beat one alone on any uplink")
+    assert "\nmembers  card of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
 
 
 def test_the_rate_is_compared_with_the_width_of_the_model() -> None:

@@ -28,14 +28,12 @@ class Admission(BaseModel):
     """Both are the least that it needs in that precision, or in any."""
     download_bytes: int
 
-    def line(self) -> str:
+    def words(self) -> str:
         card = f"{decimal(self.card_bytes)} on the card and " if self.card_bytes else ""
         needs = f"needs {card}{decimal(self.host_bytes)} of RAM"
         if self.precision is None:
-            return f"{self.machine}: cannot join; {needs}"
-        return (
-            f"{self.machine}: {self.precision}; {needs}; downloads {decimal(self.download_bytes)}"
-        )
+            return f"cannot join; {needs}"
+        return f"{self.precision}; {needs}; downloads {decimal(self.download_bytes)}"
 
 
 def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:

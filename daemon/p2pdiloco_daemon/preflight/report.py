@@ -1,6 +1,7 @@
 """The report of a check, as JSON and as text."""
 
 import json
+from collections.abc import Iterable
 
 from pydantic import BaseModel
 from rich.filesize import decimal
@@ -202,6 +203,7 @@ class Report(BaseModel):
     def lines(self) -> list[str]:
         """Renders the report as text."""
         sections = {
+            "verdict": self._verdict_lines(),
             "run": [f"{self.name}, task {self.task}"],
             "model": _model_lines(self.model, self.images),
             "data": [self.sharing, *self._data_lines()],
@@ -209,7 +211,7 @@ class Report(BaseModel):
             "method": _method_lines(self.method),
             "step": [self.step.line() if self.step else "not tried"],
             "a node": _node_lines(self.node),
-            "members": [each.line() for each in self.machines],
+            "members": _grouped((each.machine, each.words()) for each in self.machines),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "export": [self.gguf.line()] if self.gguf else [],
@@ -222,6 +224,11 @@ class Report(BaseModel):
             for index, line in enumerate(lines)
         ]
 
+    def _verdict_lines(self) -> list[str]:
+        head = "the run can be trained" if self.step else "the run can be signed; no step was tried"
+        caveat = f"; see {plural(len(self.warnings), 'warning')} below" if self.warnings else ""
+        return [head + caveat, *map(_swarm_verdict, self.outlook[:1])]
+
     def _data_lines(self) -> list[str]:
         if self.data is None:
             return _prompt_lines(self.code) if self.code else []
@@ -232,21 +239,18 @@ class Report(BaseModel):
         if self.method.adaptive:
             bound = "exactly" if task_traits(self.task).rolls_out else "at least"
             head = f"{bound} {self.inner_steps} steps apart; with {members}:"
-            lines = [
-                f"{each.uplink_mbit:3} Mbit/s: {_adaptive_words(each)}" for each in self.merges
-            ]
-            if relayed := self.relayed_merge:
-                lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {_adaptive_words(relayed)}")
-            return [head, *lines]
+            rows = [(f"{each.uplink_mbit} Mbit/s", _adaptive_words(each)) for each in self.merges]
+            lines = [head, *_grouped(rows)]
+            if self.relayed_merge:
+                words = _adaptive_words(self.relayed_merge)
+                words = "the same" if words == rows[-1][1] else words
+                lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {words}")
+            return lines
         bound = "about" if self.method.density else "up to"
         size = f"{bound} {decimal(self.merges[0].payload_bytes)}"
         return [
             f"each sends {size} every {self.inner_steps} steps; with {members}:",
-            *(
-                f"{cost.uplink_mbit:3} Mbit/s: {duration(cost.merge_s)}; at this step time it "
-                f"keeps up if sync.inner_steps >= {cost.inner_steps_min}"
-                for cost in self.merges
-            ),
+            *_grouped((f"{each.uplink_mbit} Mbit/s", _fixed_words(each)) for each in self.merges),
         ]
 
 
@@ -349,12 +353,33 @@ def _method_lines(method: Method) -> list[str]:
     return lines
 
 
+def _grouped(rows: Iterable[tuple[str, str]]) -> list[str]:
+    """Renders (label, text) rows. Those of equal text are one, as in "card of 8, 12 GB: bf16"."""
+    labels: dict[str, list[list[str]]] = {}
+    for label, text in rows:
+        labels.setdefault(text, []).append(label.split())
+    return [
+        f"{' '.join(', '.join(dict.fromkeys(words)) for words in zip(*same, strict=True))}: {text}"
+        for text, same in labels.items()
+    ]
+
+
+def _fixed_words(cost: MergeCost) -> str:
+    condition = f"sync.inner_steps >= {cost.inner_steps_min}"
+    return f"{duration(cost.merge_s)}; at this step time it keeps up if {condition}"
+
+
 def _adaptive_words(cost: MergeCost) -> str:
-    return (
-        f"each contributes about {decimal(cost.payload_bytes)} "
-        f"every {cost.inner_steps_min:,} steps"
-        + (f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else "")
-    )
+    size, steps = decimal(cost.payload_bytes), cost.inner_steps_min
+    batches = f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else ""
+    return f"each contributes about {size} every {steps:,} steps{batches}"
+
+
+def _swarm_verdict(prospect: Prospect) -> str:
+    swarm, least = f"{MEMBERS} {prospect.members}", prospect.uplink_mbit_min
+    if least is None:
+        return f"{swarm} are unlikely to beat one alone on any uplink"
+    return f"{swarm} need uplinks of roughly {least} Mbit/s to beat one alone"
 
 
 def _outlook_lines(prospects: list[Prospect]) -> list[str]:
@@ -396,12 +421,10 @@ def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:
         outputs = f"{head} for {len(images.classes):,} classes"
     else:
         outputs = f"vocabulary of {model.vocabulary_size:,}"
+    trained, frozen = model.num_trained_parameters, model.num_frozen_parameters
     return [
         f"{model.source} ({model.architecture}), {outputs}",
-        (
-            f"{model.num_trained_parameters:,} parameters trained, "
-            f"{model.num_frozen_parameters:,} frozen; no tensor is missing"
-        ),
+        f"{trained:,} parameters trained, {frozen:,} frozen; no tensor is missing",
         "not rebuilt as a node would"
         if model.logit_difference is None
         else f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}",

@@ -58,12 +58,13 @@ def test_every_machine_takes_the_best_precision_that_fits() -> None:
         "Mac of 32 GB": "bf16",
     }
     assert found[0].card_bytes < 7 * GB and 1.5 * GB < found[0].host_bytes < 3 * GB
-    assert found[0].line().endswith("downloads 16.0 GB")
+    assert found[0].words().endswith("downloads 16.0 GB")
 
 
 def test_a_machine_that_is_too_small_is_named_with_what_it_lacks() -> None:
     first, *_, mac, _ = who_can_join(llama(times=2), 30 * GB)
-    assert first.line().startswith("card of 8 GB: cannot join; needs 1") and mac.precision is None
+    assert first.machine == "card of 8 GB" and first.words().startswith("cannot join; needs 1")
+    assert mac.precision is None
 
 
 @pytest.mark.parametrize(
