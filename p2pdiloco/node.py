@@ -25,6 +25,7 @@ from p2pdiloco.protocol import (
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.allowance import Allowance
 from p2pdiloco.protocol.common_start import CommonStart
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.dealer import Dealer
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
@@ -33,7 +34,7 @@ from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import Condition, NodeConfig
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy

@@ -88,7 +88,7 @@ class Usurper:
         signed = attest(_Signer(key), node.config.run_id, subject, part, digest, num_bytes)
         round_.reports[peer] = replace(report, attestation=signed)
         round_.pulled[peer] = Pulled(part.tokens, part.steps, own.invite)
-        payloads = self._shell.storage._rounds[round_.id].pulled
+        payloads = self._shell.storage.rounds.running[round_.id].pulled
         payloads[peer, digest] = payloads[node.me, digest]
 
 

@@ -18,6 +18,7 @@ from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.delivery import Delivery, Weights
 from p2pdiloco_daemon.learner.messages import Blend, Install
 
@@ -78,7 +79,7 @@ class VirtualLearner:
 
     async def run(self) -> None:
         trainer = self.trainer
-        self._on_event(learners.Ready(0, "cpu", trainer.num_steps, self.overhead_s))
+        self._on_event(messages.Ready(0, "cpu", trainer.num_steps, self.overhead_s))
         while True:
             self._commanded.clear()
             self._take_arrivals()
@@ -93,7 +94,7 @@ class VirtualLearner:
             result = trainer.step()
             self._tokens_trained += result.tokens
             self._on_event(
-                learners.StepsDone(
+                messages.StepsDone(
                     step=trainer.num_steps,
                     steps=steps,
                     tokens=result.tokens,
@@ -197,11 +198,11 @@ class VirtualLearner:
                 trainer.rebase_fragment(p, values, command.keep, *kept)
                 self._versions[p] = command.version
                 self._held.discard(p)
-                self._on_event(learners.Installed(p, command.version, steps, tokens, *kept))
+                self._on_event(messages.Installed(p, command.version, steps, tokens, *kept))
             else:
                 if is_current := self._versions[p] == command.version:
                     trainer.add_to_fragment(p, values)
-                self._on_event(learners.Blended(p, is_current))
+                self._on_event(messages.Blended(p, is_current))
         self.arrivals.clear()
 
     def _end_rounds(self) -> None:
@@ -217,12 +218,12 @@ class VirtualLearner:
         for p, (request_id, base_version, hold) in sorted(self.requests.items()):
             version = self._versions.get(p, -1)
             if version == base_version and self.trainer.steps[p] and not self.trainer.tokens[p]:
-                self._on_event(learners.SnapshotRefused(request_id, p, "nothing to learn from"))
+                self._on_event(messages.SnapshotRefused(request_id, p, "nothing to learn from"))
             elif version == base_version and self.trainer.steps[p]:
                 self._held |= {p} if hold else set()
                 self._on_event(self._snapshot(request_id, p))
             elif version > base_version or self._rests():
-                self._on_event(learners.SnapshotRefused(request_id, p, "no step on that version"))
+                self._on_event(messages.SnapshotRefused(request_id, p, "no step on that version"))
             else:
                 continue
             del self.requests[p]

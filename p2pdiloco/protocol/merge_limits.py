@@ -10,9 +10,9 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.gain import MERGES_MIN
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.group_record import GROUP_MAX
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe
-from p2pdiloco.protocol.state import NodeConfig
 
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""

@@ -63,6 +63,10 @@ class Amendment:
     """Merges before this version keep the earlier learning rates."""
     kind: Literal["amend"] = "amend"
 
+    def end_instead_of(self, spec_end: int | None) -> int | None:
+        """Returns the merged tokens after which the run ends, if it has an end."""
+        return spec_end if self.end_tokens is None else self.end_tokens or None
+
 
 @dataclass(frozen=True, slots=True)
 class Finish:

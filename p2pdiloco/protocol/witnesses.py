@@ -15,6 +15,7 @@ from functools import lru_cache
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import credentials
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import (
@@ -28,7 +29,6 @@ from p2pdiloco.protocol.lineage import (
     describe,
 )
 from p2pdiloco.protocol.merge_limits import attest, is_attested, subject_of
-from p2pdiloco.protocol.state import NodeConfig
 
 CREDENTIALS_KEPT = 4096
 """The size of the cache of verified credentials, which exceeds a full view."""

@@ -13,10 +13,11 @@ from typing import assert_never
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.spans import Spans
-from p2pdiloco.protocol.state import Condition, NodeConfig
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers
 from p2pdiloco.simulation.data_plane import DataPlane

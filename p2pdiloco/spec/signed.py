@@ -14,13 +14,13 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from hashlib import blake2b
 from typing import Self
 
 import msgpack
 from pydantic import JsonValue, ValidationError
 
 from p2pdiloco.errors import PeerError, UnsupportedRunError
+from p2pdiloco.run_id import run_id
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.toml import describe_errors, protocol_problem
 
@@ -143,8 +143,3 @@ def _why_refused(error: ValidationError, values: JsonValue) -> str:
 def bytes_to_sign(spec_bytes: bytes) -> bytes:
     """Returns the message that the owner's key signs."""
     return _SIGNED_DOMAIN + spec_bytes
-
-
-def run_id(spec_bytes: bytes, owner: str) -> str:
-    """Returns the blake2b-128 of the spec's bytes and the owner's public key, in hex."""
-    return blake2b(spec_bytes + bytes.fromhex(owner), digest_size=16).hexdigest()

@@ -5,8 +5,8 @@ from p2pdiloco.display import short_id
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import deck_of
 from p2pdiloco.strategies.gossip.settings import gossip_autoscales, gossip_plan, mixes_below_quorum

@@ -15,14 +15,12 @@ from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.learner import (
     Died,
-    Installed,
     Learner,
     LearnerEvent,
     LearnerOptions,
-    Ready,
-    StepsDone,
     running_learner,
 )
+from p2pdiloco_daemon.learner.messages import Installed, Ready, StepsDone
 
 START_S = 400.0
 """On a slow machine that runs other tests too, where importing torch alone may take minutes."""

@@ -11,7 +11,8 @@ import pytest
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
-from p2pdiloco_daemon.learner.learner import Died, Learner, LearnerOptions, Ready
+from p2pdiloco_daemon.learner.learner import Died, Learner, LearnerOptions
+from p2pdiloco_daemon.learner.messages import Ready
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
 

@@ -24,18 +24,16 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.learner.learner import (
+from p2pdiloco_daemon.learner.delivery import Weights
+from p2pdiloco_daemon.learner.learner import Died, LearnerEvent, Snapshot
+from p2pdiloco_daemon.learner.messages import (
     CheckpointFailed,
-    Died,
     Evaluated,
     Fitted,
     Installed,
-    LearnerEvent,
     Ready,
-    Snapshot,
     SnapshotRefused,
     StepsDone,
-    Weights,
 )
 from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME

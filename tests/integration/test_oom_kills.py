@@ -15,14 +15,12 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco_daemon.learner.learner import (
     Died,
-    Fitted,
     Learner,
     LearnerEvent,
     LearnerOptions,
-    Ready,
-    StepsDone,
     running_learner,
 )
+from p2pdiloco_daemon.learner.messages import Fitted, Ready, StepsDone
 from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
 
 CRAMPED_ONCE = """

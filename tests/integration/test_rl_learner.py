@@ -14,15 +14,8 @@ from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.learner.learner import (
-    Died,
-    Idle,
-    Installed,
-    Ready,
-    ShareProcessed,
-    Snapshot,
-    StepsDone,
-)
+from p2pdiloco_daemon.learner.learner import Died, Snapshot
+from p2pdiloco_daemon.learner.messages import Idle, Installed, Ready, ShareProcessed, StepsDone
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
 

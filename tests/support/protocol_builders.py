@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Contributor, Record
 from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
-from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
     Committed,

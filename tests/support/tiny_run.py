@@ -29,8 +29,8 @@ from p2pdiloco.optim.fragments import fragments_of, plan_fragments
 from p2pdiloco.optim.mixing import part_of
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, ModelSpec, RunSpec, TensorLayout

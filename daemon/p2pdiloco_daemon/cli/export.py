@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of, why_not_final
+from p2pdiloco_daemon.cli.freshness import newest_peer, saved_progress, why_not_final
 from p2pdiloco_daemon.cli.local_runs import (
     LocalPeer,
     LocalRun,
@@ -146,7 +146,7 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"fragment versions: {', '.join(map(str, exported.versions))}")
     scale = exported.scale
     if scored := exported.scored:
-        when = f"at {scored.tokens:,} {standing_of(source, local).unit}s"
+        when = f"at {scored.tokens:,} {saved_progress(source, local).unit}s"
         score = scale.with_unit(scored.loss) + scale.and_accuracy(scored.accuracy)
         print(f"{scale.title}: {score}, {when}")
         if scored.is_average:
@@ -320,7 +320,7 @@ def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
     beaten = read_scores(source.directory).beaten
     if not (beaten and best_path(source.directory).exists()):
         return False
-    last = standing_of(source, local)
+    last = saved_progress(source, local)
     if is_beaten := last.is_at_end and beaten == (last.epoch, last.num_merges):
         print("an earlier model scored clearly better, so it is written; --newest writes the last")
     return is_beaten

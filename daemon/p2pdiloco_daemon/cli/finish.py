@@ -10,7 +10,7 @@ from fractions import Fraction
 from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import is_averaged
-from p2pdiloco.protocol.orders import Finish, OrderLog
+from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.numbers import token_count
 from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
@@ -72,7 +72,7 @@ def _finish(owned: OwnedRun) -> None:
         earlier = next((each for each in log.orders if isinstance(each.body, Finish)), None)
         order = earlier or owned.files.issue(log, owned.owner, Finish())
     print(f"the run {'was told to end before' if earlier else 'ends once the last work is merged'}")
-    spec, end = owned.spec, _end_tokens(owned.spec, log)
+    spec, end = owned.spec, log.amendment.end_instead_of(owned.spec.end_tokens)
     is_decayed = end and owned.members().tokens_merged >= DECAYED_SHARE * end
     if not (earlier or is_decayed or _why_no_cool_down(spec)):
         averages = is_averaged(spec) and not end
@@ -91,7 +91,7 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
         known, log = owned.members(), owned.files.orders()
         if log.has_finish:
             raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
-        merged, before = _tokens_merged(known), _end_tokens(owned.spec, log)
+        merged, before = _tokens_merged(known), log.amendment.end_instead_of(owned.spec.end_tokens)
         end = merged + math.ceil(length * merged if isinstance(length, Fraction) else length)
         if before and before <= end:
             print(f"the run ends after {before:,} tokens anyway, so nothing is changed")
@@ -114,11 +114,6 @@ def _why_no_cool_down(spec: RunSpec) -> str | None:
             "with `p2pdiloco finish` or `p2pdiloco amend --end-tokens`"
         )
     return None
-
-
-def _end_tokens(spec: RunSpec, log: OrderLog) -> int | None:
-    amended = log.amendment.end_tokens
-    return spec.end_tokens if amended is None else amended or None
 
 
 def _tokens_merged(known: MembersFile) -> int:

@@ -6,9 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import floor
 from pathlib import Path
+from typing import Any
 
-from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.protocol.lineage import Weight, unpack_record
+from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.cli.local_runs import LocalPeer, LocalRun, Need
@@ -17,14 +17,16 @@ from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.files import read_head
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.replay import saved_heads
+
+_DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class SavedProgress:
     """The model that a peer has saved."""
 
     peer: LocalPeer
@@ -54,21 +56,20 @@ class Standing:
         return merged if self.is_at_end else f"{merged}, no end set"
 
 
-def standing_of(peer: LocalPeer, run: LocalRun) -> Standing:
+def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
     """Takes the end from the orders of the run's first peer too. Raises UserError for damage."""
     directory = peer.directory
     signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
     if signed is None:
-        return Standing(peer=peer)
-    heads = [head for folder in directory.glob("fragments/[0-9]*") if (head := _head(folder))]
+        return SavedProgress(peer=peer)
+    heads = list(saved_heads(directory))
     spec, log = signed.spec, _orders(signed, run)
     tokens = min((weight.tokens_total for _, weight in heads), default=0)
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
-    amended = log.amendment.end_tokens
-    end = spec.end_tokens if amended is None else amended or None
+    end = log.amendment.end_instead_of(spec.end_tokens)
     is_at_end = log.has_finish or (end is not None and tokens >= end)
-    return Standing(
+    return SavedProgress(
         peer=peer,
         has_model=len(heads) == spec.sync.num_fragments,
         num_merges=sum(version for version, _ in heads),
@@ -86,13 +87,12 @@ def newest_peer(run: LocalRun) -> LocalPeer:
     longest average and knows whom to credit."""
     if len(run.peers) == 1:
         return run.peers[0]
-    standings = _readable(run)
-    return max(standings, key=lambda s: (_rank(s), not s.peer.is_node)).peer
+    return max(_readable(run), key=lambda s: (_rank(s), not s.peer.is_node)).peer
 
 
 def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
     """Says how far the model of `source` is, and where a newer one is or may be."""
-    own, best = standing_of(source, run), max(_readable(run), key=_rank)
+    own, best = saved_progress(source, run), max(_readable(run), key=_rank)
     if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
         return None
     if _rank(best) > _rank(own):
@@ -120,28 +120,28 @@ def _advice(source: LocalPeer, is_at_end: bool) -> str:
     )
 
 
-def _readable(run: LocalRun) -> list[Standing]:
+def _readable(run: LocalRun) -> list[SavedProgress]:
     """A damaged directory counts as empty, so that it does not hide a sound one."""
-    standings = []
+    found = []
     for peer in run.peers:
         try:
-            standings.append(standing_of(peer, run))
+            found.append(saved_progress(peer, run))
         except UserError:
-            standings.append(Standing(peer=peer))
-    return standings
+            found.append(SavedProgress(peer=peer))
+    return found
 
 
-def _rank(standing: Standing) -> tuple[bool, int, bool, bool, int]:
+def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
     """A rollback, the run's end and the seal outrank merges, which a node may have made alone."""
-    is_sealed = standing.is_final and not standing.peer.is_node
-    return standing.has_model, standing.epoch, standing.is_final, is_sealed, standing.num_merges
+    is_sealed = saved.is_final and not saved.peer.is_node
+    return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
 
 
 def _may_have_missed_the_end(peer: LocalPeer, run: LocalRun) -> bool:
     """Whether this is the owner's node, and none of its partners has confirmed its model."""
     if peer.is_node and run.peer(Need.FIRST_PEER):
-        with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-            core = json.loads((peer.directory / "node.json").read_bytes())["core"]
+        with suppress(*_DAMAGE):
+            core = _saved_core(peer.directory)
             return "partners" in core and "confirmed" not in core
     return False
 
@@ -166,20 +166,13 @@ def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
     return max(logs, key=lambda log: len(log.orders))
 
 
-def _head(folder: Path) -> tuple[int, Weight] | None:
-    """Returns a fragment's newest version that reads. The store names its files by version."""
-    files = [p for p in folder.glob("*") if p.suffix in (".snapshot", ".merge")]
-    versions = sorted(((int(p.stem), p) for p in files if p.stem.isdecimal()), reverse=True)
-    for version, path in versions:
-        with suppress(P2PDilocoError, ValueError):  # a running node may have pruned it
-            record = read_head(path, int(folder.name), version).record
-            return version, unpack_record(record).weight if record else Weight()
-    return None
+def _saved_core(directory: Path) -> Any:
+    """Reads what `Node.save` gave last. Raises one of `_DAMAGE`."""
+    return json.loads((directory / NODE_FILE).read_bytes())["core"]
 
 
 def _tallied(directory: Path) -> int:
     """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
-    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        tally = json.loads((directory / "node.json").read_bytes())["core"]["tally"]
-        return sum(int(count) for _, count in tally)
+    with suppress(*_DAMAGE):
+        return sum(int(count) for _, count in _saved_core(directory)["tally"])
     return 0

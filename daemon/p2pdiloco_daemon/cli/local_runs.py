@@ -12,13 +12,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property
-from hashlib import blake2b
 from pathlib import Path
 
 import msgpack
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco.run_id import run_id as id_of_run
 from p2pdiloco_daemon.storage.directories import is_owners, known_directories, last_node
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 
@@ -72,8 +72,8 @@ class LocalPeer:
         run_id = name = ""
         with suppress(*_DAMAGE):
             signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
-            digest = blake2b(signed["spec"] + bytes.fromhex(signed["owner"]), digest_size=16)
-            run_id, name = digest.hexdigest(), str(json.loads(signed["spec"])["name"])
+            spec = signed["spec"]
+            run_id, name = id_of_run(spec, signed["owner"]), str(json.loads(spec)["name"])
         with suppress(*_DAMAGE):
             run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
         return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)

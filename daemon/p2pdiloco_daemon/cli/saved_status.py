@@ -4,7 +4,7 @@ import json
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.freshness import Standing, newest_peer, standing_of
+from p2pdiloco_daemon.cli.freshness import SavedProgress, newest_peer, saved_progress
 from p2pdiloco_daemon.cli.local_runs import LocalRun, Need
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
@@ -15,7 +15,7 @@ from p2pdiloco_daemon.storage.node_directory import export_command
 def show_saved(run: LocalRun, as_json: bool) -> int:
     """Raises UserError afterwards if the run is neither finished nor served, since programs take
     the exit code 0 to mean that there is nothing to start."""
-    saved = standing_of(newest_peer(run), run)
+    saved = saved_progress(newest_peer(run), run)
     serves = any(not peer.is_node and peer.is_running for peer in run.peers)
     status = _document(run, saved, serves)
     print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
@@ -33,7 +33,7 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     )
 
 
-def _document(run: LocalRun, saved: Standing, serves: bool) -> JsonObject:
+def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     """Uses the names of a page's status, as far as they apply."""
     directory = saved.peer.directory
     state, sentence = "stopped", "Stopped on this machine before the end of the run."

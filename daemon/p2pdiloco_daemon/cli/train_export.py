@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.cli.freshness import newest_peer, standing_of
+from p2pdiloco_daemon.cli.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
 from p2pdiloco_daemon.export.launch import PUSH
@@ -111,7 +111,7 @@ class FinalExport:
     def _prepare(self) -> tuple[_Model, str]:
         """Returns the model with its place, where it may be already, and the last words."""
         source = newest_peer(run := run_of(self.directory))
-        model, note = standing_of(source, run), read_model(self._note_path, _Note)
+        model, note = saved_progress(source, run), read_model(self._note_path, _Note)
         merges, out = (model.epoch, model.num_merges), self.out
         is_same = note and note.merges == merges and note.tokens in (None, model.tokens)
         is_written = note and is_same and not _is_free(Path(note.path))

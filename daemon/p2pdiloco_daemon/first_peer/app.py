@@ -23,6 +23,7 @@ from p2pdiloco_daemon.first_peer.invite_addresses import InviteAddresses
 from p2pdiloco_daemon.first_peer.linger import linger
 from p2pdiloco_daemon.first_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.first_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.first_peer.observer import Observer, running_observer
 from p2pdiloco_daemon.first_peer.order_delivery import carry_orders, first_peer_gate
 from p2pdiloco_daemon.first_peer.order_watcher import OrderWatcher
@@ -65,14 +66,14 @@ async def _serve(
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
         if options.patience and (observer is None or observer.why_unscored):
             duties.append("warning: --patience has no effect, since this peer scores nothing")
-        addresses, watcher = InviteAddresses(peer), OrderWatcher(peer, observer)
+        addresses = InviteAddresses(peer)
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
         beside = companion and partial(companion, peer, observer)
-        await run_until(ended, _attend(peer, watcher, duties, addresses, beside, stop))
+        await run_until(ended, _attend(peer, observer, duties, addresses, beside, stop))
 
 
 @asynccontextmanager
@@ -90,20 +91,21 @@ async def _lingering(
 
 async def _attend(
     peer: FirstPeer,
-    watcher: OrderWatcher,
+    observer: Observer | None,
     duties: list[str],
     addresses: InviteAddresses,
     beside: Callable[[], Coroutine[None, None, None]] | None,
     stop: asyncio.Event,
 ) -> None:
+    members, orders = MembersWriter(peer, observer), OrderWatcher(peer, observer)
     audience = await addresses.first_audience()
-    await watcher.write()
+    await members.write()
     invites = await addresses.invites(audience)
     send_event("invite", next(iter(invites.values())))
     peer.options.say(messages.welcome(peer.options, invites, audience, duties))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
-        tasks.create_task(watcher.run(), name="orders and members")
+        tasks.create_task(members.run(orders.poll), name="orders and members")
         if beside:
             await beside()
             stop.set()

@@ -13,11 +13,13 @@ DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
 """
 
+import logging
 from pathlib import Path
 from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 FOLDER = "first-peer"
@@ -25,6 +27,25 @@ SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
+
+logger = logging.getLogger(__name__)
+
+
+class Outage:
+    """A block whose disk errors are logged once in a row, so that the first peer serves on."""
+
+    def __init__(self, what: str) -> None:
+        self._what, self._is_failing = what, False
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        is_disk = isinstance(error, OSError | P2PDilocoError)
+        if is_disk and not self._is_failing:
+            logger.warning("%s: %s", self._what, error)
+        self._is_failing = is_disk
+        return is_disk
 
 
 def kept_folder(directory: Path) -> Path:

@@ -15,10 +15,7 @@ from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_keeper import BestKeeper, is_void
-from p2pdiloco_daemon.first_peer.best_model import (
-    Scale,
-    ScoredModel,
-)
+from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.first_peer.retention import KEPT_SHARE, CheckpointRetention
@@ -233,16 +230,9 @@ class Evaluator:
         logger.warning("%s", self._comparison_problem)
 
     def _keep(self, scores: Scores, tokens: int, measured: Measured) -> None:
-        earlier = scores.precisions or (("float32",) if self._scores.curve else ())  # old releases
-        precisions, disk = tuple(dict.fromkeys((*earlier, measured.precision))), self._storage.disk
-        self._scores = scores.model_copy(update={"precisions": precisions})
+        self._scores, disk = scores.with_precision(measured, self._scores), self._storage.disk
         disk.save("scores", write_model, self._path, self._scores)
-        name = (
-            "held_out" if measured.precision == precisions[0] else f"held_out_{measured.precision}"
-        )
-        accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
-        score = {f"{self._scale.name}/{name}": self._scale.of(measured.loss)}
-        disk.save("curves", self._curves.add, tokens, score | accuracies)
+        disk.save("curves", self._curves.add, tokens, self._scores.scalars(measured, self._scale))
 
     async def _evaluate(self, states: Sequence[FragmentState], score: Score) -> None:
         anchors, is_final = [state.anchor for state in states], self._is_finished

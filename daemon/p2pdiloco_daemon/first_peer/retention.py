@@ -19,9 +19,9 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
-from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes

@@ -37,6 +37,19 @@ class Scores(BaseModel, frozen=True):
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
 
+    def with_precision(self, measured: Measured, before: "Scores") -> "Scores":
+        """Notes the precision of a new score. Earlier releases noted none, and had only float32."""
+        earlier = self.precisions or (("float32",) if before.curve else ())
+        precisions = tuple(dict.fromkeys((*earlier, measured.precision)))
+        return self.model_copy(update={"precisions": precisions})
+
+    def scalars(self, measured: Measured, scale: Scale) -> dict[str, float]:
+        """Names a score for TensorBoard, where each precision has its own curve."""
+        is_first = measured.precision == self.precisions[0]
+        name = "held_out" if is_first else f"held_out_{measured.precision}"
+        accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
+        return {f"{scale.name}/{name}": scale.of(measured.loss)} | accuracies
+
     def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
         newest, base = self.newest, self.base
         base = None if base and newest and base.precision != newest.precision else base

@@ -11,8 +11,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, suppress
 
-import numpy as np
-
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.spec import RunSpec
@@ -95,7 +93,7 @@ class AttachedLearner(Learner):
         node: CoreState,
     ) -> None:
         super().__init__(options, on_event, executor, memory_fd)
-        self._returns_memory = memory_bytes(self.sizes) > KEPT_BYTES_MAX
+        self._transfers.returns_memory = memory_bytes(self.sizes) > KEPT_BYTES_MAX
         self._listener = listener
         self._anchors = anchors
         self._finished = finished
@@ -184,11 +182,9 @@ class AttachedLearner(Learner):
                 return
             await asyncio.sleep(LOOK_S)
         script.is_ready = False  # nothing more is installed
-        loop, anchors = asyncio.get_running_loop(), self._anchors() or []
-        for target, anchor in zip(self._memory.incoming, anchors, strict=True):
-            await loop.run_in_executor(self._executor, np.copyto, target, anchor)
+        await self._transfers.write_model(self._anchors() or [])
         script.send(Stop())
 
     def _is_up_to_date(self, script: Connection[Command]) -> bool:
-        is_busy = script.installing or self._to_install or self._to_discard
+        is_busy = script.installing or self._transfers.is_busy
         return script.is_ready and not is_busy and self._has_model()

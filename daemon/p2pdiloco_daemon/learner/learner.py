@@ -1,13 +1,12 @@
 """The daemon's handle on its learner process.
 
-It starts the process, restarts it when it dies or hangs, turns its messages into events and moves
-fragments through shared memory. After each `Ready` the daemon installs every fragment.
+It starts the process, restarts it when it dies or hangs, and turns its messages into events.
+`delivery` moves the fragments. After each `Ready` the daemon installs every fragment.
 The process exits whenever the daemon does (see `learner.process`).
 """
 
 import asyncio
 import signal
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager
@@ -23,48 +22,23 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.delivery import Delivery, Weights
+from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.delivery import Delivery, Transfers, Weights
 from p2pdiloco_daemon.learner.messages import (
     UNLIMITED,
-    UNREQUESTED,
-    Alive,
-    BatchesSeen,
     Blend,
-    Blended,
-    CheckpointFailed,
     Command,
     EndRound,
-    Evaluate,
-    Evaluated,
-    ExpectInstall,
-    Fitted,
-    Idle,
     IncomingScored,
     Install,
-    Installed,
-    LearnerSettings,
-    Limit,
-    LoopEnded,
     Measured,
     Message,
+    Notice,
     Ready,
-    ReleaseSnapshot,
-    Remarked,
-    RoundEnded,
-    Routed,
-    Saving,
-    ScoreIncoming,
-    SetEager,
-    SetPaused,
-    ShardOpened,
-    ShareProcessed,
     SnapshotRefused,
     SnapshotTaken,
     Start,
-    StepsDone,
     Stop,
-    TakeSnapshot,
-    pieces_of_share,
 )
 from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.memory import count_oom_kills
@@ -79,34 +53,7 @@ from p2pdiloco_daemon.system.processes.watchdog import (
     Activity,
 )
 
-__all__ = [
-    "Alive",
-    "BatchesSeen",
-    "Blended",
-    "CheckpointFailed",
-    "Detached",
-    "Died",
-    "Evaluated",
-    "Fitted",
-    "Idle",
-    "Installed",
-    "Learner",
-    "LearnerEvent",
-    "LearnerOptions",
-    "LoopEnded",
-    "Ready",
-    "Remarked",
-    "RoundLeft",
-    "Routed",
-    "Saving",
-    "ShardOpened",
-    "ShareProcessed",
-    "Snapshot",
-    "SnapshotRefused",
-    "StepsDone",
-    "Weights",
-    "running_learner",
-]
+__all__ = ["Learner", "LearnerEvent", "LearnerOptions", "Ready", "running_learner"]
 
 STOP_ASKED_S = 3.5
 """The time allowed for the current step and the inner checkpoint, before SIGTERM."""
@@ -114,10 +61,6 @@ STOP_ASKED_S = 3.5
 FAILING_HANGS, FAILING_DEATHS = 2, 6
 """A first peer does not wait for a learner that has failed so often since it last
 scored. A few deaths are normal while it looks for a fit."""
-
-LOOP_COPY_BYTES_MAX = 4 << 20
-"""Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
-memory is returned to the system after each transfer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,31 +110,7 @@ class ShareQueued:
     """The learner was given episodes to learn from."""
 
 
-LearnerEvent = (
-    Ready
-    | StepsDone
-    | BatchesSeen
-    | LoopEnded
-    | Installed
-    | RoundLeft
-    | Blended
-    | Snapshot
-    | SnapshotRefused
-    | Evaluated
-    | IncomingScored
-    | ShardOpened
-    | Fitted
-    | Remarked
-    | Routed
-    | Alive
-    | Idle
-    | ShareProcessed
-    | Saving
-    | CheckpointFailed
-    | Died
-    | ShareQueued
-)
-
+LearnerEvent = Notice | RoundLeft | Snapshot | Died | ShareQueued
 OnEvent = Callable[[LearnerEvent], None]
 
 
@@ -216,14 +135,6 @@ class LearnerOptions:
     worker: str = ""
     eval_every_steps: int = 100
     """An evaluation is due after this many steps, and then waits for the `score_budget`."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Scoring:
-    anchors: Sequence[Vector]
-    command: ScoreIncoming
-    answer: asyncio.Future[IncomingScored | None]
-    """None if the process has ended."""
 
 
 def running_learner(
@@ -257,23 +168,15 @@ class Learner(Supervisor[Command, Message]):
         super().__init__(options.threads, memory_fd, options.forkserver, deadline_s)
         self._options = options
         self._on_event = on_event
-        self._executor = executor
         self.sizes = tuple(fragment.size for fragment in options.fragments)
-        self._memory = SharedTensors(memory_fd, self.sizes)
-        self._to_install: dict[int, Delivery] = {}
+        self._transfers = Transfers(SharedTensors(memory_fd, self.sizes), executor)
         self._starts: dict[int, Weights] = {}
         """The values of the newest install of each fragment, which the storage holds anyway."""
         self._last_snapshots: dict[int, Snapshot] = {}
         self._is_eager = False
-        self._installable = asyncio.Event()
         self._serials = [0] * len(self.sizes)
         self._last_request = 0
         self._paused = False
-        self._returns_memory = True
-        self._to_discard: set[int] = set()
-        """Fragments whose `incoming` vector the process has read."""
-        self._to_score: deque[_Scoring] = deque()
-        """Once the first one is sent, it stays until the process has answered."""
         self._num_hangs = self._num_deaths = 0
         self.may_score = False
         """Whether the `score_budget` allows a score. One that cannot wait is made regardless."""
@@ -307,7 +210,7 @@ class Learner(Supervisor[Command, Message]):
     ) -> bool:
         """Installs start + keep * (local - offered). Without an `offered` snapshot, the start of
         the last install takes its place."""
-        serial, waiting = self._serials[fragment] + 1, self._to_install.get(fragment)
+        serial, waiting = self._serials[fragment] + 1, self._transfers.pending.get(fragment)
         if not keep or fragment not in self._starts:  # a new process has nothing to keep
             return self._enqueue(Install(fragment, version, serial), start)
         if waiting and isinstance(waiting.command, Install):  # the learner has not seen that one
@@ -320,26 +223,26 @@ class Learner(Supervisor[Command, Message]):
 
     def follow(self, step: int) -> None:
         """Moves the learning-rate schedule to this step of the run."""
-        self._send(LearnerSettings(progress=step))
+        self._send(messages.LearnerSettings(progress=step))
 
     def amend(self, amendment: Amendment) -> None:
         """Sets the peak learning rates of this process. The next one starts with the spec's."""
         inner = self._options.spec.inner
         adamw = amendment.inner_learning_rate or inner.learning_rate
         muon = amendment.muon_learning_rate or inner.muon_learning_rate
-        self._send(LearnerSettings(peaks=(float(adamw), float(muon))))
+        self._send(messages.LearnerSettings(peaks=(float(adamw), float(muon))))
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         """Scales the rates and the batch of this process. The next one starts with the spec's."""
-        self._send(LearnerSettings(factors=(float(rate_factor), batch_factor)))
+        self._send(messages.LearnerSettings(factors=(float(rate_factor), batch_factor)))
 
     def limit(self, tokens: int | None) -> None:
         """Has this process rest once it has trained so many tokens. The next one has no limit."""
-        self._send(Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
+        self._send(messages.Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
 
     def deal(self, spans: Sequence[Span]) -> None:
         """Names the blocks of the data that this process reads next."""
-        self._send(LearnerSettings(blocks=packed(spans)))
+        self._send(messages.LearnerSettings(blocks=packed(spans)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner go on from base + share * local at its next boundary after a step;
@@ -372,10 +275,9 @@ class Learner(Supervisor[Command, Message]):
             self._last_snapshots.pop(p, None)
         if isinstance(command, Install):
             self._starts[p] = weights
-            if self._is_eager and p in child.installing and p not in self._to_install:
-                child.send(ExpectInstall(p))
-        self._to_install[p] = Delivery(command, weights, kept_since)
-        self._installable.set()
+            if self._is_eager and p in child.installing and p not in self._transfers.pending:
+                child.send(messages.ExpectInstall(p))
+        self._transfers.put(Delivery(command, weights, kept_since))
         return True
 
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
@@ -389,9 +291,8 @@ class Learner(Supervisor[Command, Message]):
         self._last_request += 1
         request_id = self._last_request
         if child := self._ready_child():
-            child.send(
-                TakeSnapshot(request_id, fragment, base_version, self._serials[fragment], hold)
-            )
+            serial = self._serials[fragment]
+            child.send(messages.TakeSnapshot(request_id, fragment, base_version, serial, hold))
         else:
             refusal = SnapshotRefused(request_id, fragment, "the learner is not running")
             asyncio.get_running_loop().call_soon(self._on_event, refusal)
@@ -408,11 +309,11 @@ class Learner(Supervisor[Command, Message]):
         if eager != self._is_eager and (child := self._ready_child()):
             self._is_eager = eager
             self._last_snapshots.clear()
-            child.send(SetEager(eager))
+            child.send(messages.SetEager(eager))
 
     def evaluate(self) -> None:
         """Asks for an `Evaluated`; none comes if the learner is not running."""
-        self._send(Evaluate())
+        self._send(messages.Evaluate())
 
     async def score(self, anchors: Sequence[Vector]) -> Measured | None:
         """Returns the held-out score of these values, or None if the run has none."""
@@ -425,18 +326,12 @@ class Learner(Supervisor[Command, Message]):
         and a paused learner answers too. Raises P2PDilocoError."""
         if not self.is_up:
             raise P2PDilocoError("the learner is not running")
-        answer = asyncio.get_running_loop().create_future()
-        self._to_score.append(scoring := _Scoring(anchors, ScoreIncoming(wants_answers), answer))
-        self._installable.set()
-        scored = await scoring.answer  # the watchdog ends a learner that gives none
+        # The watchdog ends a learner that gives no answer.
+        scored = await self._transfers.lend(anchors, wants_answers)
         if not (scored and scored.was_scored):
             lack = "gave no answers" if wants_answers else "gave no score"
             raise P2PDilocoError(f"the learner {lack if scored else 'died'}")
         return scored
-
-    def _answer_score(self, scored: IncomingScored | None) -> None:
-        if not (answer := self._to_score.popleft().answer).cancelled():
-            answer.set_result(scored)
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         """Sends checked, packed episodes of an rl step. `ShareProcessed` follows once they are used
@@ -444,7 +339,7 @@ class Learner(Supervisor[Command, Message]):
         child = self._ready_child()
         if child is None:
             return False
-        for piece in pieces_of_share(step, episodes):
+        for piece in messages.pieces_of_share(step, episodes):
             child.send(piece)
         if episodes:
             self._on_event(ShareQueued())
@@ -479,12 +374,10 @@ class Learner(Supervisor[Command, Message]):
         self._on_event(Died(reason, restart_in_s))
 
     def _on_exit(self, reason: str) -> None:
-        self._to_install.clear()
+        self._transfers.clear()
         self._starts.clear()
         self._last_snapshots.clear()
         self._is_eager = self.may_score = False
-        while self._to_score:
-            self._answer_score(None)
 
     def _start_command(self) -> Start:
         options = self._options
@@ -508,107 +401,63 @@ class Learner(Supervisor[Command, Message]):
         match message:
             case SnapshotTaken():
                 snapshot = await self._fetch_snapshot(child, message)
-                if message.request_id != UNREQUESTED:
+                if message.request_id != messages.UNREQUESTED:
                     self._on_event(snapshot)
                 elif self._is_eager and isinstance(snapshot, Snapshot):
                     self._last_snapshots[message.fragment] = snapshot
                 return
-            case RoundEnded(p, version, steps, tokens):
-                values = await self._take_out(child, p)
-                self._was_read(child, p)
+            case messages.RoundEnded(p, version, steps, tokens):
+                values = await self._transfers.take_out(child, p)
+                self._transfers.was_read(child, p)
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
                 return
             case IncomingScored():
-                if self._to_score:  # an attached script may say anything
-                    self._answer_score(replace(message, precision=self._score_precision))
+                if self._transfers.to_score:  # an attached script may say anything
+                    self._transfers.answer(replace(message, precision=self._score_precision))
                     for p in range(len(self.sizes)):
-                        self._was_read(child, p)
+                        self._transfers.was_read(child, p)
                     self._note(message)
                     self._on_event(message)
                 return
             case Ready():
                 child.is_ready = True
-                child.send(SetPaused(self._paused))
-            case Installed() | Blended():
-                self._was_read(child, message.fragment)
+                child.send(messages.SetPaused(self._paused))
+            case messages.Installed() | messages.Blended():
+                self._transfers.was_read(child, message.fragment)
         self._note(message)
         self._on_event(message)
 
     def _note(self, message: Message) -> None:
         """Updates its health, budget and precision. Only an adapter's base is narrow."""
         match message:
-            case Alive():
+            case messages.Alive():
                 self._watchdog.progress(Activity.__members__.get(message.activity))
                 self.may_score &= message.activity != Activity.SCORING.name
-            case StepsDone():
+            case messages.StepsDone():
                 self.may_score = message.may_score
-            case Evaluated() if message.step:
+            case messages.Evaluated() if message.step:
                 self._num_hangs = self._num_deaths = 0
             case IncomingScored() if message.was_scored:
                 self._num_hangs = self._num_deaths = 0
-            case Fitted() if self._options.spec.adapter:
+            case messages.Fitted() if self._options.spec.adapter:
                 self._score_precision = message.precision
-
-    def _was_read(self, child: Connection[Command], fragment: int) -> None:
-        child.installing.discard(fragment)
-        if self._returns_memory and self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
-            self._to_discard.add(fragment)
-        self._installable.set()
 
     async def _fetch_snapshot(
         self, child: Connection[Command], taken: SnapshotTaken
     ) -> Snapshot | SnapshotRefused:
         p = taken.fragment
-        values = await self._take_out(child, p)
+        values = await self._transfers.take_out(child, p)
         if taken.serial != self._serials[p]:
             reason = "the fragment was installed anew in the meantime"
             return SnapshotRefused(taken.request_id, p, reason)
         return Snapshot(taken.request_id, p, taken.base_version, taken.steps, taken.tokens, values)
 
-    async def _take_out(self, child: Connection[Command], fragment: int) -> Vector:
-        shared = self._memory.outgoing[fragment]
-        if shared.nbytes <= LOOP_COPY_BYTES_MAX:
-            values = shared.copy()
-        else:
-            take = self._memory.move_out if self._returns_memory else np.copy
-            values = await asyncio.get_running_loop().run_in_executor(self._executor, take, shared)
-        child.send(ReleaseSnapshot(fragment))
-        return values
-
     async def _run_alongside(self, child: Connection[Command]) -> None:
-        """Moves pending weights into shared memory, once the process has read the previous ones."""
-        loop = asyncio.get_running_loop()
-        while await self._installable.wait():
-            self._installable.clear()
-            while self._to_discard:  # emptied first, so that no new values are discarded
-                read = self._memory.incoming[self._to_discard.pop()]
-                await loop.run_in_executor(self._executor, self._memory.discard, read)
-            if self._to_score and not child.installing:
-                await self._lend(child, self._to_score[0])
-                continue
-            for p in sorted(self._to_install.keys() - child.installing):
-                child.installing.add(p)
-                await self._write(child, self._to_install.pop(p))
-
-    async def _lend(self, child: Connection[Command], scoring: _Scoring) -> None:
-        """Copies a model to score into `incoming`. Installs wait meanwhile."""
-        loop = asyncio.get_running_loop()
-        child.installing.update(range(len(scoring.anchors)))
-        for target, anchor in zip(self._memory.incoming, scoring.anchors, strict=True):
-            await loop.run_in_executor(self._executor, np.copyto, target, anchor)
-        child.send(scoring.command)
-
-    async def _write(self, child: Connection[Command], delivery: Delivery) -> None:
-        target = self._memory.incoming[delivery.command.fragment]
-        if delivery.is_plain_copy and target.nbytes <= LOOP_COPY_BYTES_MAX:
-            delivery.write(target)
-        else:
-            await asyncio.get_running_loop().run_in_executor(self._executor, delivery.write, target)
-        child.send(delivery.command)
+        await self._transfers.run(child)
 
     def _set_paused(self, paused: bool) -> None:
         self._paused = paused
-        self._send(SetPaused(paused))
+        self._send(messages.SetPaused(paused))
 
     def _send(self, command: Command) -> None:
         """Sends a command if the process is ready, and drops it otherwise."""

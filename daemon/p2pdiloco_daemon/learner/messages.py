@@ -486,15 +486,13 @@ class LoopEnded:
     """An attached script takes no more steps; answered by `Linger`."""
 
 
-Message = (
+Notice = (
     Ready
     | StepsDone
     | BatchesSeen
     | LoopEnded
     | Installed
-    | RoundEnded
     | Blended
-    | SnapshotTaken
     | SnapshotRefused
     | Evaluated
     | IncomingScored
@@ -508,6 +506,8 @@ Message = (
     | Saving
     | CheckpointFailed
 )
+Message = Notice | RoundEnded | SnapshotTaken
+"""A notice is complete in itself; the other two have a vector in shared memory."""
 
 
 def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:

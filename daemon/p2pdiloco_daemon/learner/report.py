@@ -8,6 +8,7 @@ from functools import partial
 from math import isfinite, isnan
 
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
@@ -30,12 +31,12 @@ class ShareReport(view.Learning):
     names: Sequence[str] = ()
     """Those of the task's reward functions."""
     rewards: Curve = field(default_factory=Curve)
-    recent: deque[learners.ShareProcessed] = field(
+    recent: deque[messages.ShareProcessed] = field(
         default_factory=partial(deque, maxlen=SHARES_KEPT)
     )
     _curves: defaultdict[str, Curve] = field(default_factory=partial(defaultdict, Curve))
 
-    def take(self, *shares: learners.ShareProcessed) -> dict[str, float]:
+    def take(self, *shares: messages.ShareProcessed) -> dict[str, float]:
         """Adds shares of one step, and returns their figures by TensorBoard's tags."""
 
         def total(name: str) -> int:
@@ -82,7 +83,7 @@ class ShareReport(view.Learning):
         return known
 
 
-def scores_of(share: learners.ShareProcessed) -> dict[int, float]:
+def scores_of(share: messages.ShareProcessed) -> dict[int, float]:
     """Returns the known scores by their index. Raises ValueError if one is no number."""
     return {index: float(each) for index, each in enumerate(share.scores.split()) if each != "None"}
 
@@ -117,14 +118,14 @@ class LearnerReport(view.Learner):
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
         match event:
-            case learners.Ready():
+            case messages.Ready():
                 self.state, self.step = view.LearnerState.WAITING, event.step
                 self.device, self.num_parameters = event.device, event.num_parameters
-            case learners.StepsDone():
+            case messages.StepsDone():
                 self._take_steps(event, now)
-            case learners.Alive():
+            case messages.Alive():
                 self.stepped_at = now
-            case learners.Idle():
+            case messages.Idle():
                 self.state, self.death = view.LearnerState.IDLE, None
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
                 self.state, self.stepped_at = view.LearnerState.TRAINING, now
@@ -136,13 +137,13 @@ class LearnerReport(view.Learner):
                 self.death = event.reason
                 self.restarts += 1
                 self.saving = False
-            case learners.Saving() | learners.CheckpointFailed():
+            case messages.Saving() | messages.CheckpointFailed():
                 self._take_saving(event)
             case _:
                 self._take_result(event)
 
-    def _take_saving(self, event: learners.Saving | learners.CheckpointFailed) -> None:
-        if isinstance(event, learners.Saving):
+    def _take_saving(self, event: messages.Saving | messages.CheckpointFailed) -> None:
+        if isinstance(event, messages.Saving):
             if self.saving and not self._has_save_failed:
                 self.save_error = None
             self.saving, self._has_save_failed = event.under_way, False
@@ -151,7 +152,7 @@ class LearnerReport(view.Learner):
         if self.saving:  # otherwise an old checkpoint could not be read
             self.save_error, self._has_save_failed = event.reason, True
 
-    def _take_steps(self, event: learners.StepsDone, now: float) -> None:
+    def _take_steps(self, event: messages.StepsDone, now: float) -> None:
         self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now
         self.learning_rate, self.death = event.learning_rate, None
         self.steps_taken += event.steps
@@ -168,7 +169,7 @@ class LearnerReport(view.Learner):
 
     def _take_result(self, event: learners.LearnerEvent) -> None:
         match event:
-            case learners.Evaluated():
+            case messages.Evaluated():
                 self.held_out_loss = event.loss
                 self.evaluation_s += event.seconds
                 self.held_out.add(event.step, event.loss)
@@ -179,19 +180,19 @@ class LearnerReport(view.Learner):
                     self.accuracies.add(event.step, event.accuracy)
             case IncomingScored():
                 self.evaluation_s += event.seconds
-            case learners.Routed():
+            case messages.Routed():
                 self._take_routing(event)
-            case learners.Fitted():
+            case messages.Fitted():
                 self.fit = _fit(event)
                 logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
-            case learners.Remarked():
+            case messages.Remarked():
                 logger.warning("%s", event.text)
-            case learners.ShareProcessed():
+            case messages.ShareProcessed():
                 self.shares.take(event)
             case _:
                 pass
 
-    def _take_routing(self, event: learners.Routed) -> None:
+    def _take_routing(self, event: messages.Routed) -> None:
         try:
             counts = event.counts()
         except ChannelError as error:
@@ -217,7 +218,7 @@ def _smoothed(before: float | None, sample: float) -> float:
     return 0.9 * before + 0.1 * sample
 
 
-def _fit(event: learners.Fitted) -> view.Fit:
+def _fit(event: messages.Fitted) -> view.Fit:
     facts = asdict(event)
     size, when = f"{event.micro_batch_size}", "on"
     if num_tokens := facts.pop("budget_tokens"):

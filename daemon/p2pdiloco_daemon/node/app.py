@@ -22,6 +22,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.peer_api import add_files
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.attached import attached_learner, require_attachable
 from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, running_learner
 from p2pdiloco_daemon.learner.messages import UNLIMITED
@@ -130,12 +131,7 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
     members = partial(find_members, network, run_id, storage)
     donors = Donors(context.exchange, first_peers(context.node_dir), members)
     provisioner = Provisioner(
-        spec,
-        context.options,
-        context.identity.peer_id,
-        context.exchange,
-        donors,
-        status.provision,
+        spec, context.options, context.identity.peer_id, context.exchange, donors, status.provision
     )
     if spec.manifest:
         status.sentence = "Getting the files that the first step needs."
@@ -362,7 +358,7 @@ def _budget(context: NodeContext, run: RunContext) -> int:
 def _on_learner(run: RunContext, event: learners.LearnerEvent) -> None:
     run.report.take(event, asyncio.get_running_loop().time())
     run.shell.strategy.on_learner(event)
-    if isinstance(event, learners.ShardOpened) and run.provisioner.shards:
+    if isinstance(event, messages.ShardOpened) and run.provisioner.shards:
         run.provisioner.shards.on_opened(event.index)
     if run.rl:
         run.rl.on_learner(event)

@@ -27,9 +27,9 @@ from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
-NODE_FILE = "node.json"
 """Written by `NodeShell.save`."""
 _UNREADABLE = (
     OSError,

@@ -9,7 +9,8 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco_daemon.learner.learner import Snapshot, Weights
+from p2pdiloco_daemon.learner.delivery import Weights
+from p2pdiloco_daemon.learner.learner import Snapshot
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

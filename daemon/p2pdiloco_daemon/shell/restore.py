@@ -8,11 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from p2pdiloco.node import Node
+from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain, Signer
 from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco.protocol.state import NodeConfig
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.strategies.settings import config_from_spec
 from p2pdiloco_bootstrap.membership import identity as identities

@@ -52,7 +52,7 @@ class NodeContent:
         register, kept = self._node.state.registers[fragment], None
         round_id = RoundId(fragment, version, term, attempt)
         if register.round and register.round.upstream == peer:
-            kept = self._storage.aggregated(round_id)
+            kept = self._storage.rounds.aggregated(round_id)
         elif register.offer and register.offer.synchronizer == peer:
             kept = self._storage.contribution(round_id)
         return Contribution(kept.steps, kept.tokens, kept.payload) if kept else None

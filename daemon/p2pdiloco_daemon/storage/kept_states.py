@@ -25,6 +25,7 @@ from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.protocol.orders import Rollback, Target
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco_daemon.storage.checkpoint import Checkpoint
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
@@ -36,7 +37,6 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
-from p2pdiloco_daemon.storage.lineage_log import Checkpoint
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 RECORDS_MAX = 16

@@ -1,4 +1,4 @@
-"""Writes this node's lineage to the store, and replays it after a restart.
+"""Writes this node's lineage to the store, from which `replay` restores it after a restart.
 
 A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
 the budget allows a snapshot of the newest state. So the log on disk is always valid, but may end
@@ -7,32 +7,19 @@ early. All calls block.
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
-from p2pdiloco.errors import PeerError, StoreError
+from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import (
-    RECORDS_KEPT,
-    ROLLBACK_MAX,
-    Chain,
-    Record,
-    Signer,
-    Weight,
-    check_record,
-    describe,
-    unpack_record,
-    versions_to_pin,
-)
-from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.lineage import RECORDS_KEPT, ROLLBACK_MAX, Record, Weight, versions_to_pin
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, Store, StoredFragment, StoredMerge
+from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, Store
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, TokenBucket
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
@@ -46,16 +33,6 @@ SHARE_FLOOR_BYTES = 1 << 18
 """Added to a fragment's size when the budget is divided, to allow for its records."""
 
 logger = logging.getLogger(__name__)
-
-
-class FragmentCheckpoint(NamedTuple):
-    """A fragment's state, and the newest records that lead to it."""
-
-    state: FragmentState
-    records: tuple[Record, ...]
-
-
-Checkpoint = Sequence[FragmentCheckpoint]
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,92 +320,8 @@ class LineageLog:
         return self._store.state_part(fragment, version, digest)
 
 
-def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Checkpoint | None:
-    """Returns the current model, or None while a state is missing or is ahead of its chain."""
-    checkpoint = []
-    for register in registers:
-        state, chain = replica.state(register.index), register.chain
-        digest = chain and (chain.head.state_digest if chain.head else chain.digest)
-        if not (state and chain and state.digest == digest):
-            return None
-        checkpoint.append(FragmentCheckpoint(state, tuple(chain.records)))
-    return checkpoint
-
-
 def snapshot_period(state_bytes: int, payload_bytes: int) -> int:
     """Returns the number of sparse merges of this size between two snapshots."""
     num_merges = state_bytes // (PERIODS_PER_STATE * payload_bytes)
     fitting = (period for period in SPARSE_SNAPSHOT_PERIODS if period <= num_merges)
     return max(fitting, default=SPARSE_SNAPSHOT_PERIODS[0])
-
-
-def replay(
-    stored: StoredFragment,
-    run_id: str,
-    genesis_digest: str,
-    signer: Signer,
-    replica: Replica,
-    on_merge: Callable[[Record, Buffer], None],
-) -> Chain:
-    """Replays the log into the replica, and returns the chain of its records.
-
-    Raises PeerError if the snapshot is not of this run. An invalid merge ends it with a warning.
-    """
-    chain = _chain_at(stored, run_id, genesis_digest, signer)
-    replica.put(stored.state)
-    try:
-        for merge in stored.merges:
-            record = _record_after(chain, merge, run_id, signer)
-            _replay_merge(replica, record, merge.payload)
-            on_merge(record, merge.payload)
-            chain.append(record)
-    except PeerError as error:
-        p = stored.state.fragment
-        logger.warning(
-            "fragment %d: the replay of the log stops at v%d: %s", p, chain.version, error
-        )
-    return chain
-
-
-def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer) -> Record:
-    """Returns the merge's record. Raises PeerError unless it follows the head of the chain."""
-    record = unpack_record(merge.record)
-    check_record(record, run_id, signer)
-    if record.version != chain.version + 1 or record.parent != chain.digest:
-        raise PeerError(f"{describe(record)} does not continue the chain")
-    return record
-
-
-def _replay_merge(replica: Replica, record: Record, payload: Buffer) -> None:
-    """Applies a merge. Raises PeerError unless it leads to the state that its record names."""
-    state = replica.follow(record, payload)
-    if state.digest != record.state_digest:
-        raise PeerError(f"{describe(record)} does not give the state digest in its record")
-    replica.put(state)
-
-
-def _chain_at(stored: StoredFragment, run_id: str, genesis_digest: str, signer: Signer) -> Chain:
-    """Returns the chain that ends at a snapshot. Raises PeerError unless its record is valid."""
-    if stored.record is None:
-        if stored.state.digest != genesis_digest:
-            raise PeerError("its version 0 is not this run's genesis")
-        return Chain(0, genesis_digest)
-    record = unpack_record(stored.record)
-    check_record(record, run_id, signer)
-    if record.state_digest != stored.state.digest:
-        raise PeerError(f"its snapshot of v{record.version} does not match its record")
-    lineage = _connected_to(record, stored.earlier)
-    return Chain(lineage[0].version - 1, lineage[0].parent, lineage)
-
-
-def _connected_to(record: Record, earlier: Sequence[bytes]) -> list[Record]:
-    """Returns `record` after its unbroken run of ancestors in `earlier`, oldest first. They account
-    for tokens that were merged since the ledger was saved, and locate forks."""
-    connected = [record]
-    with suppress(PeerError):  # what does not read ends the chain as well
-        for packed in reversed(earlier[-(RECORDS_KEPT - 1) :]):
-            before = unpack_record(packed)
-            if before.digest != connected[-1].parent:
-                break
-            connected.append(before)
-    return connected[::-1]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 JOIN_FILE = "join.json"
 CERTIFICATE_FILE = "certificate.bin"
+NODE_FILE = "node.json"
 SPEC_FILE = "run.spec"
 OPTIONS_FILE = "join-options.json"
 PAGE_FILE = "node-page.json"

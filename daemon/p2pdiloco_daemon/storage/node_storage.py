@@ -6,8 +6,6 @@ the order that the protocol decided.
 
 Senders await `written` before they announce a merge. If the disk fails, is too slow or is over its
 `write_budget`, the merge is announced anyway, and the next snapshot repairs the log.
-
-A peer that fetches a state holds a bounded *lease* on the snapshot and the merges after it.
 """
 
 import asyncio
@@ -22,13 +20,12 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, ParamSpec, TypeVar
 
-from p2pdiloco.compress.codec import EncodedVector, wire_among
+from p2pdiloco.compress.codec import wire_among
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import (
     FragmentState,
     StateDamagedError,
     pack_state,
-    payload_digest,
     verify_digest,
 )
 from p2pdiloco.optim.merge import Vector
@@ -37,7 +34,7 @@ from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record, Signer, Weight
+from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight
 from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.arriving import PartialDownloads
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
@@ -45,15 +42,10 @@ from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.fallback import Fallback
 from p2pdiloco_daemon.storage.kept_states import KeptStates
-from p2pdiloco_daemon.storage.lineage_log import LineageLog, replay, snapshot_period
-from p2pdiloco_daemon.storage.rounds import (
-    Merge,
-    OpenRound,
-    Prepared,
-    Pulled,
-    make_aggregate,
-    make_merge,
-)
+from p2pdiloco_daemon.storage.leases import FAR_BEHIND, Leases
+from p2pdiloco_daemon.storage.lineage_log import LineageLog, snapshot_period
+from p2pdiloco_daemon.storage.replay import replay
+from p2pdiloco_daemon.storage.rounds import Prepared, Rounds
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.store import Store
@@ -65,14 +57,6 @@ T = TypeVar("T")
 PAYLOADS_IN_MEMORY = 2
 """Newest merge payloads of each fragment that are served without the disk. Of all large fragments
 together only the newest payload is, as long as the disk works and payloads are dense."""
-LEASE_S = 300.0
-"""A lease ends this long after the last read. Eight chunks of 1 MiB take 67 s at 1 Mbit/s, and a
-joiner's four states take turns at each donor."""
-FAR_BEHIND = 8
-"""The log always has this many merges; a peer that reads older ones gets a lease on them."""
-LEASE_MERGES_MAX = 128
-"""The furthest that a lease reaches back. That many merges are kept for it (half a byte per
-parameter each at 4 bits), and the 256 newest records must still lead from there to the head."""
 
 logger = logging.getLogger(__name__)
 
@@ -121,13 +105,12 @@ class NodeStorage:
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
-        self._rounds: dict[RoundId, OpenRound] = {}
+        self.rounds = Rounds(replica, self.compute)
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         """Our newest contributions. Nobody else has to serve those of our own merges, and a
         synchronizer that does not is named, even if only its disk is to blame."""
-        self._read_at: list[dict[int, float]] = [{} for _ in range(num)]
-        """Version -> when a reader that is behind last asked for it."""
+        self._leases = Leases(replica)
         self._newest_write: Future[None] | None = None
 
     @property
@@ -144,7 +127,7 @@ class NodeStorage:
             self._num_computing -= 1
             self.num_computed += 1
 
-    # ---------------------------------------------------------------- our contributions
+    # ---------------------------------------------------------------- our contributions and merges
 
     async def prepare(
         self,
@@ -191,74 +174,10 @@ class NodeStorage:
     def drop_contribution(self, fragment: int) -> None:
         self._contributions.pop(fragment, None)
 
-    # ---------------------------------------------------------------- rounds that we run
-
-    def open_round(self, round_id: RoundId) -> None:
-        """Starts collecting contributions for a round, until it is committed or dropped."""
-        self._rounds.setdefault(round_id, OpenRound())
-
-    async def add_contribution(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
-        """Validates a pulled contribution and adds it to its round. Returns its digest in a robust
-        run. Raises PayloadError."""
-        digest = await self._digest(payload)
-        delta = await self.compute(self.replica.check_contribution, round_id.fragment, payload)
-        if round_ := self._rounds.get(round_id):  # else it ended meanwhile
-            round_.pulled[peer, digest] = Pulled(payload, delta)
-        return digest
-
-    def pulled(self, round_id: RoundId, parts: Sequence[Contributor]) -> list[EncodedVector]:
-        return self._rounds[round_id].deltas(parts)
-
-    async def aggregate(
-        self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
-    ) -> Prepared:
-        """Merges a group's contributions into one with their summed counters. It is kept until the
-        round is dropped."""
-        round_ = self._round(round_id)
-        round_.aggregate = await self.compute(
-            make_aggregate, self.replica, round_id, round_.deltas(parts), parts, density
-        )
-        return round_.aggregate
-
-    def aggregated(self, round_id: RoundId) -> Prepared | None:
-        round_ = self._rounds.get(round_id)
-        return round_.aggregate if round_ else None
-
-    async def merge(
-        self,
-        round_id: RoundId,
-        parts: Sequence[Contributor],
-        density: float | None = None,
-        norm_limit: float = 0.0,
-        rate: float | None = None,
-    ) -> Merge:
-        """Merges the contributions of `parts`, weighted by their counters, without committing. A
-        sparse result is cut to `density`, by default the spec's `merge_density`."""
-        round_ = self._round(round_id)
-        round_.merge = await self.compute(
-            make_merge,
-            self.replica,
-            round_id,
-            round_.deltas(parts),
-            parts,
-            density,
-            norm_limit,
-            rate,
-        )
-        return round_.merge
-
-    def _round(self, round_id: RoundId) -> OpenRound:
-        if round_id not in self._rounds:
-            raise P2PDilocoError(f"{round_id} was given up before its merge began")
-        return self._rounds[round_id]
-
-    def drop_round(self, round_id: RoundId) -> None:
-        self._rounds.pop(round_id, None)
-
     def commit(self, record: Record) -> None:
         """Makes the result of our own merge the current state."""
         round_id = _round_of(record)
-        round_ = self._rounds.pop(round_id)
+        round_ = self.rounds.running.pop(round_id)
         assert round_.merge, f"{round_id} is committed before it was merged"
         self._hold(round_.merge.state, record, round_.merge.payload)
         if self.replica.is_robust:
@@ -268,7 +187,7 @@ class NodeStorage:
 
     async def publish(self, own: Prepared) -> str:
         """In a robust run, serves a contribution of ours to auditors and returns its digest."""
-        if digest := await self._digest(own.payload):
+        if digest := await self.rounds.digest(own.payload):
             self._keep_for_audits(own.round, {digest: own.payload})
             published = self._published[own.round.fragment]
             published.append(Payload(own.round.version, digest, own.payload))
@@ -290,9 +209,6 @@ class NodeStorage:
         if not (own and own.round.version == record.version and record.tokens_of(self.me)):
             return None
         return await self.compute(self.replica.cosine, p, own.payload, payload, SystemRandom())
-
-    async def _digest(self, payload: Buffer) -> str:
-        return await self.compute(payload_digest, payload) if self.replica.is_robust else ""
 
     def _keep_for_audits(self, round_id: RoundId, payloads: Mapping[str, Buffer]) -> None:
         if not self.disk.is_busy:
@@ -348,7 +264,7 @@ class NodeStorage:
             self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)
         extend, snapshot, packed = self.log.extend, self.log.snapshot, record.pack()
-        leased, name = self._leased(p, record.version), _log_name(p)
+        leased, name = self._leases.versions(p, record.version), _log_name(p)
         self._newest_write = self.disk.save(name, extend, state, record, payload, bool(leased))
         self.disk.save(_snapshots_name(p), snapshot, state, packed, leased, self._period(record))
         self.arrivals.reached(p, record.version)
@@ -376,7 +292,7 @@ class NodeStorage:
         """Adopts a state that this node computed alone. It has no record and logs no merge."""
         p = state.fragment
         self.replica.put(state)
-        leased, name = self._leased(p, state.version), _snapshots_name(p)
+        leased, name = self._leases.versions(p, state.version), _snapshots_name(p)
         self._newest_write = self.disk.save(name, self.log.snapshot_own, state, leased)
 
     async def written(self) -> None:
@@ -390,7 +306,9 @@ class NodeStorage:
         self.disk.save("fallback", self.fallback.flush)
         for p in range(len(self.replica.fragments)):
             if held := self.replica.state(p):
-                self.disk.save(_snapshots_name(p), self.log.flush, p, self._leased(p, held.version))
+                self.disk.save(
+                    _snapshots_name(p), self.log.flush, p, self._leases.versions(p, held.version)
+                )
 
     async def answer_save_request(self) -> None:
         """Flushes if an export has asked."""
@@ -434,16 +352,16 @@ class NodeStorage:
                 return kept.data
         held = self.replica.state(fragment)
         if held and version < held.version - FAR_BEHIND:
-            self._note_reader(fragment, version - 1)
+            self._leases.renew(fragment, version - 1)
         key = fragment, version, digest
         return await self.disk.run(lambda: self.log.held_merge(*key) or on_disk(*key))
 
     async def state_body(self, fragment: int, version: int, digest: str) -> Body | None:
         """Returns a packed state to send, from disk if possible. One in memory is served only if it
         is on offer, because each such response holds a copy until it is sent."""
-        self._note_reader(fragment, version)
+        self._leases.renew(fragment, version)
         newest = self.replica.state(fragment)
-        leased = self._leased(fragment, newest.version) if newest else ()
+        leased = self._leases.versions(fragment, newest.version) if newest else ()
         part = await self.disk.run(self.log.state_part, fragment, version, digest, leased)
         if part:
             return part
@@ -468,20 +386,6 @@ class NodeStorage:
             logger.warning("%s", error)
             return await self.disk.run(self.log.held_state, fragment, version, digest)
         return held
-
-    def _note_reader(self, fragment: int, version: int) -> None:
-        """Leases this state and the merges after it. The version is untrusted input."""
-        held = self.replica.state(fragment)
-        if held and held.version - LEASE_MERGES_MAX <= version <= held.version:
-            self._read_at[fragment][version] = asyncio.get_running_loop().time()
-
-    def _leased(self, fragment: int, newest: int) -> tuple[int, ...]:
-        """Expires old leases and returns the leased versions, most recently read first."""
-        now, read_at = asyncio.get_running_loop().time(), self._read_at[fragment]
-        for version in list(read_at):
-            if now > read_at[version] + LEASE_S or version < newest - LEASE_MERGES_MAX:
-                del read_at[version]
-        return tuple(sorted(read_at, key=lambda v: (read_at[v], v), reverse=True))
 
     # ---------------------------------------------------------------- disk
 

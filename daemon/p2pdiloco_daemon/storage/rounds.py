@@ -1,15 +1,24 @@
-"""The contributions held for a round that this node runs, and their merge."""
+"""The contributions held for the rounds that this node runs, and their merges."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from typing import ParamSpec, Protocol, TypeVar
 
 from p2pdiloco.compress.codec import EncodedVector
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
 from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, period_of
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Compute(Protocol):
+    def __call__(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +63,69 @@ class OpenRound:
 
     def payloads(self, parts: Sequence[Contributor]) -> dict[str, Buffer]:
         return {_digest_of(p): self.pulled[p.peer, _digest_of(p)].payload for p in parts}
+
+
+class Rounds:
+    """The open rounds. `compute` runs their arithmetic in the worker thread."""
+
+    def __init__(self, replica: Replica, compute: Compute) -> None:
+        self._replica, self._compute = replica, compute
+        self.running: dict[RoundId, OpenRound] = {}
+
+    def open(self, round_id: RoundId) -> None:
+        """Starts collecting contributions for a round, until it is committed or dropped."""
+        self.running.setdefault(round_id, OpenRound())
+
+    def drop(self, round_id: RoundId) -> None:
+        self.running.pop(round_id, None)
+
+    async def add(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
+        """Adds a pulled contribution to its round, and returns its digest. Raises PayloadError."""
+        digest = await self.digest(payload)
+        delta = await self._compute(self._replica.check_contribution, round_id.fragment, payload)
+        if round_ := self.running.get(round_id):  # else it ended meanwhile
+            round_.pulled[peer, digest] = Pulled(payload, delta)
+        return digest
+
+    async def digest(self, payload: Buffer) -> str:
+        """Returns what a record calls a contribution, which is empty unless the run is robust."""
+        return await self._compute(payload_digest, payload) if self._replica.is_robust else ""
+
+    async def aggregate(
+        self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
+    ) -> Prepared:
+        """Merges a group's contributions into one, which is kept until the round is dropped."""
+        round_ = self._round(round_id)
+        round_.aggregate = await self._compute(
+            make_aggregate, self._replica, round_id, round_.deltas(parts), parts, density
+        )
+        return round_.aggregate
+
+    def aggregated(self, round_id: RoundId) -> Prepared | None:
+        round_ = self.running.get(round_id)
+        return round_.aggregate if round_ else None
+
+    async def merge(
+        self,
+        round_id: RoundId,
+        parts: Sequence[Contributor],
+        density: float | None = None,
+        norm_limit: float = 0.0,
+        rate: float | None = None,
+    ) -> Merge:
+        """Merges the contributions of `parts`, weighted by their counters, without committing. A
+        sparse result is cut to `density`, by default the spec's `merge_density`."""
+        round_ = self._round(round_id)
+        deltas = round_.deltas(parts)
+        round_.merge = await self._compute(
+            make_merge, self._replica, round_id, deltas, parts, density, norm_limit, rate
+        )
+        return round_.merge
+
+    def _round(self, round_id: RoundId) -> OpenRound:
+        if round_id not in self.running:
+            raise P2PDilocoError(f"{round_id} was given up before its merge began")
+        return self.running[round_id]
 
 
 def make_merge(

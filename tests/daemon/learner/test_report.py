@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from p2pdiloco_daemon.learner.learner import ShareProcessed
+from p2pdiloco_daemon.learner.messages import ShareProcessed
 from p2pdiloco_daemon.learner.report import ShareReport
 from p2pdiloco_daemon.status import view
 

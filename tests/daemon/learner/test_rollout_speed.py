@@ -7,10 +7,10 @@ import pytest
 from protocol_builders import Script, make_node
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 
-TIED = learners.StepsDone(step=1, steps=4, tokens=1200, step_s=4e-5, stall_s=0.0, loss=0.0)
+TIED = messages.StepsDone(step=1, steps=4, tokens=1200, step_s=4e-5, stall_s=0.0, loss=0.0)
 
 
 @pytest.mark.parametrize("wait_s", [6, 30, 600])
@@ -20,9 +20,9 @@ def test_steps_that_take_no_time_do_not_make_a_learner_fast(wait_s: float) -> No
     handlers = QuorumHandlers(Stub(storage=storage, node=core.node, post=core.do), False)
 
     async def main() -> None:
-        handlers.on_learner(learners.Ready(5, "cpu", 0))
+        handlers.on_learner(messages.Ready(5, "cpu", 0))
         for _ in range(30):
-            handlers.on_learner(learners.Idle())
+            handlers.on_learner(messages.Idle())
             await asyncio.sleep(wait_s)
             handlers.on_learner(TIED)
             assert core.node.state.tokens_per_s == pytest.approx(TIED.tokens / wait_s)

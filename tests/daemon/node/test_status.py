@@ -17,6 +17,7 @@ from benchmarks.harness.virtual_network import VirtualNetwork
 from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node.reporter import Reporter
 from p2pdiloco_daemon.node.status import StatusBuilder
@@ -143,11 +144,11 @@ def test_a_learner_without_rollouts_says_that_it_waits_for_them(tmp_path: Path) 
         swarm.start(A, B)
         await swarm.train(60)
         reporter = report_of(swarm.nodes[A])
-        reporter.learner.take(learners.Idle(), 0.0)
+        reporter.learner.take(messages.Idle(), 0.0)
         status = reporter.status()
         assert "; this node waits for rollouts and " in status.sentence
         assert status.learner.state is view.LearnerState.IDLE
-        reporter.learner.take(learners.StepsDone(1, 1, 8, 0.1, 0.0, 0.0), reporter.now())
+        reporter.learner.take(messages.StepsDone(1, 1, 8, 0.1, 0.0, 0.0), reporter.now())
         assert "; this node learns and " in reporter.status().sentence
 
     play_swarm(tmp_path, scenario)
@@ -226,7 +227,7 @@ def test_without_a_learner_it_does_not_claim_to_train(tmp_path: Path) -> None:
         swarm.start(A, B)
         await swarm.train(60)
         reporter = report_of(swarm.nodes[A])
-        reporter.learner.take(learners.Ready(5, "cpu", 0), 0.0)
+        reporter.learner.take(messages.Ready(5, "cpu", 0), 0.0)
         assert (await still(swarm, reporter)).startswith(
             "Waiting for the learner to start. 1 other"
         )
@@ -313,17 +314,17 @@ def test_the_parts_of_the_status_agree_with_the_swarm(tmp_path: Path) -> None:
 
 def test_a_learner_adds_up() -> None:
     report = LearnerReport()
-    report.take(learners.Ready(5, "cpu", 3), 0.0)
+    report.take(messages.Ready(5, "cpu", 3), 0.0)
     assert (report.state, report.step) == (view.LearnerState.WAITING, 3)
     for step, loss in ((4, 2.0), (5, 1.0)):
         report.take(
-            learners.StepsDone(step=step, steps=1, tokens=8, step_s=0.99, stall_s=0.01, loss=loss),
+            messages.StepsDone(step=step, steps=1, tokens=8, step_s=0.99, stall_s=0.01, loss=loss),
             float(step),
         )
     assert report.state is view.LearnerState.TRAINING
     assert report.loss == pytest.approx(1.9)
     assert report.stall_share == pytest.approx(0.01)
-    report.take(learners.Evaluated(step=5, loss=1.5, seconds=0.1), 6.0)
+    report.take(messages.Evaluated(step=5, loss=1.5, seconds=0.1), 6.0)
     report.take(learners.Died("killed by SIGKILL", 1.0), 7.0)
     assert (report.held_out_loss, report.restarts) == (1.5, 1)
     assert (report.state, report.last_error) == (
@@ -332,14 +333,14 @@ def test_a_learner_adds_up() -> None:
     )
 
 
-STEP = learners.StepsDone(step=1, steps=1, tokens=8, step_s=1.0, stall_s=0.0, loss=1.0)
+STEP = messages.StepsDone(step=1, steps=1, tokens=8, step_s=1.0, stall_s=0.0, loss=1.0)
 
 
 def test_only_a_classifier_has_an_accuracy() -> None:
     report = LearnerReport()
-    report.take(learners.Evaluated(1.0, 10, 0.1), 0.0)
+    report.take(messages.Evaluated(1.0, 10, 0.1), 0.0)
     assert (report.held_out_accuracy, report.accuracies.points()) == (None, ())
-    report.take(learners.Evaluated(1.0, 20, 0.1, accuracy=0.5), 0.0)
+    report.take(messages.Evaluated(1.0, 20, 0.1, accuracy=0.5), 0.0)
     assert (report.held_out_accuracy, report.accuracies.points()) == (0.5, ((20, 0.5),))
 
 
@@ -372,13 +373,13 @@ def test_a_script_may_be_away_report_no_loss_and_pause(tmp_path: Path) -> None:
 )
 def test_invalid_counts_of_experts_are_an_error_of_the_learner(packed: bytes) -> None:
     report = LearnerReport()
-    report.take(learners.Routed(1, 1, 1, packed), 0.0)
+    report.take(messages.Routed(1, 1, 1, packed), 0.0)
     assert report.experts is None and "experts" in report.last_error
 
 
 def test_of_too_many_experts_the_first_layers_are_listed() -> None:
     report = LearnerReport()
-    report.take(learners.Routed.of(1, 1, {f"layers.{n}": [7] * 512 for n in range(100)}), 0.0)
+    report.take(messages.Routed.of(1, 1, {f"layers.{n}": [7] * 512 for n in range(100)}), 0.0)
     assert (len(report.experts.layers), report.experts.num_layers) == (64, 100)
 
 
@@ -414,7 +415,7 @@ def test_a_learner_with_a_share_does_not_wait_for_rollouts() -> None:
     report = LearnerReport()
     for event, state in (
         (STEP, view.LearnerState.TRAINING),
-        (learners.Idle(), view.LearnerState.IDLE),
+        (messages.Idle(), view.LearnerState.IDLE),
         (learners.ShareQueued(), view.LearnerState.TRAINING),
     ):
         report.take(event, 10.0)
@@ -457,7 +458,7 @@ def test_a_dead_learner_is_named_until_its_successor_steps_even_if_alone(tmp_pat
         reporter = report_of(swarm.nodes[A])
         for event in (
             learners.Died("it ended; a.txt is missing", 1.0),
-            learners.Ready(5, "cpu", 0),
+            messages.Ready(5, "cpu", 0),
         ):
             reporter.learner.take(event, reporter.now())
             assert reporter.status().state is view.NodeState.ERROR
@@ -482,13 +483,13 @@ def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> Non
 
 
 def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
-    report, failed = LearnerReport(), learners.CheckpointFailed("No space left on device")
+    report, failed = LearnerReport(), messages.CheckpointFailed("No space left on device")
     report.take(failed, 0.0)  # at the start: an old checkpoint could not be read
     assert report.save_error is None
-    for event in (learners.Saving(True), failed, learners.Saving(False), learners.Saving(True)):
+    for event in (messages.Saving(True), failed, messages.Saving(False), messages.Saving(True)):
         report.take(event, 0.0)
     assert report.save_error == failed.reason
-    report.take(learners.Saving(False), 0.0)
+    report.take(messages.Saving(False), 0.0)
     assert report.save_error is None
 
 

@@ -29,6 +29,7 @@ from p2pdiloco.protocol.lineage import Chain, Contributor, Record
 from p2pdiloco.strategies.quorum.records import line_of
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.shell.node_shell import INBOX_MAX, SENDS_PER_PEER_MAX
@@ -407,7 +408,7 @@ def test_a_snapshot_becomes_a_contribution(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("taken", "reason"),
     [
-        (learners.SnapshotRefused(1, P, "a newer version is here"), "a newer version is here"),
+        (messages.SnapshotRefused(1, P, "a newer version is here"), "a newer version is here"),
         (learners.Snapshot(1, P, 0, 3, 30, np.full_like(DELTA, np.nan)), "finite"),
     ],
 )
@@ -444,9 +445,9 @@ def test_a_learner_that_dies_leaves_no_snapshot_unanswered(tmp_path: Path) -> No
 
 def test_what_the_learner_says_reaches_the_core_in_order(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
-        bench.shell.strategy.on_learner(learners.Ready(1, "cpu", 0))
-        bench.shell.strategy.on_learner(learners.Installed(P, 4, 0, 0))
-        bench.shell.strategy.on_learner(learners.StepsDone(9, 4, 40, 2.0, 0.0, 1.0))
+        bench.shell.strategy.on_learner(messages.Ready(1, "cpu", 0))
+        bench.shell.strategy.on_learner(messages.Installed(P, 4, 0, 0))
+        bench.shell.strategy.on_learner(messages.StepsDone(9, 4, 40, 2.0, 0.0, 1.0))
         await bench.told(events.LearnerStarted)
         assert await bench.told(events.FragmentInstalled) == events.FragmentInstalled(P, 4, 0)
         assert await bench.told(events.StepsDone) == events.StepsDone(4, 40, 0.5, 1.0)

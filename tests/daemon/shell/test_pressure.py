@@ -19,7 +19,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.pacing.calibration import LatencySample
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_daemon.learner.learner import Died, Saving
+from p2pdiloco_daemon.learner.learner import Died
+from p2pdiloco_daemon.learner.messages import Saving
 from p2pdiloco_daemon.learner.report import LearnerReport
 from p2pdiloco_daemon.rl.worker import messages, worker
 from p2pdiloco_daemon.rl.worker.report import RolloutReport

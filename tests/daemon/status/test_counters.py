@@ -7,6 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.counters import SERIES_MAX, Counters
 from p2pdiloco_daemon.status.metrics import metrics_text, totals_of
@@ -50,7 +51,7 @@ def test_a_node_counts_on_through_restarts_revisions_and_forgotten_reasons() -> 
         lambda: ledger.settle(0, 6, merged=0, offered=80, kind="rejected", reason="late"),
         lambda: run.node.state.refusals.update(rare=3),
         lambda: learner.take(learners.Died("killed", 1.0), 0.0),
-        lambda: learner.take(learners.Ready(5, "cpu", 4700), 0.0),
+        lambda: learner.take(messages.Ready(5, "cpu", 4700), 0.0),
         lambda: learner.take(replace(STEP, step=4701), 0.0),
         lambda: ledger.revise(0, 6, 80),
         run.node.state.refusals.clear,
@@ -70,7 +71,7 @@ def test_what_an_earlier_process_counted_is_not_counted_again() -> None:
     run = Reported()
     run.node.state.ledger.step(0, 100)
     run.reporter.attach(run.network)
-    run.reporter.learner.take(learners.Ready(5, "cpu", 4700), 0.0)
+    run.reporter.learner.take(messages.Ready(5, "cpu", 4700), 0.0)
     run.node.state.ledger.step(0, 8)
     found = run.metrics()
     assert (found["tokens_processed_total"], found["ledger_tokens_processed"]) == (8, 108)

@@ -76,12 +76,12 @@ def chain_on_disk(directory: Path, genesis: Sequence[str] = GENESIS_DIGESTS) -> 
 def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
-        storage.open_round(ROUND)
-        pull = asyncio.create_task(storage.add_contribution(ROUND, B, PAYLOAD))
+        storage.rounds.open(ROUND)
+        pull = asyncio.create_task(storage.rounds.add(ROUND, B, PAYLOAD))
         await asyncio.sleep(0)
-        storage.drop_round(ROUND)
+        storage.rounds.drop(ROUND)
         await pull
-        assert not storage._rounds
+        assert not storage.rounds.running
 
     play(tmp_path, scenario)
 
@@ -89,13 +89,13 @@ def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> 
 def test_a_merge_that_is_dropped_meanwhile_is_not_kept(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
-        storage.open_round(ROUND)
-        await storage.add_contribution(ROUND, B, PAYLOAD)
-        merging = asyncio.create_task(storage.merge(ROUND, PARTS))
+        storage.rounds.open(ROUND)
+        await storage.rounds.add(ROUND, B, PAYLOAD)
+        merging = asyncio.create_task(storage.rounds.merge(ROUND, PARTS))
         await asyncio.sleep(0)
-        storage.drop_round(ROUND)
+        storage.rounds.drop(ROUND)
         await merging
-        assert not storage._rounds
+        assert not storage.rounds.running
         state = storage.replica.state(P)
         assert state and state.version == 0
 
@@ -301,7 +301,7 @@ def test_who_asks_for_states_that_never_were_is_not_remembered(tmp_path: Path) -
         await apply_merges(storage, [1, 2, 3])
         for version in range(300):
             assert await storage.state_body(P, version, "ab" * 32) is None
-        assert sorted(storage._read_at[P]) == [0, 1, 2, 3]
+        assert sorted(storage._leases._read_at[P]) == [0, 1, 2, 3]
 
     play(tmp_path, scenario)
 

@@ -81,11 +81,11 @@ def test_a_late_pull_does_not_replace_the_payload_that_the_record_will_name(tmp_
 
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, 0)
-        storage.open_round(round_id)
-        digest = await storage.add_contribution(round_id, B, signed)
-        await storage.add_contribution(round_id, B, late)
+        storage.rounds.open(round_id)
+        digest = await storage.rounds.add(round_id, B, signed)
+        await storage.rounds.add(round_id, B, late)
         part = Contributor(B, 100, 10, Attestation(digest, len(signed), b""))
-        merge = await storage.merge(round_id, [part])
+        merge = await storage.rounds.merge(round_id, [part])
         assert (decode(merge.payload, size, "float32") == 0.25).all()
 
     play(tmp_path, scenario)

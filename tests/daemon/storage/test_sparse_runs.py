@@ -88,12 +88,12 @@ class Pair:
 
     async def commit(self, maker: NodeStorage, offer: Prepared | None) -> tuple[Record, bytes]:
         round_id, parts = offer.round if offer else self.round(), [Contributor(B, 10, 1)]
-        maker.open_round(round_id)
-        await maker.add_contribution(round_id, B, encode(self.noise(), "sparse"))
+        maker.rounds.open(round_id)
+        await maker.rounds.add(round_id, B, encode(self.noise(), "sparse"))
         if offer:
-            await maker.add_contribution(round_id, A, offer.payload)
+            await maker.rounds.add(round_id, A, offer.payload)
             parts.append(Contributor(A, offer.tokens, offer.steps))
-        merge = await maker.merge(round_id, parts)
+        merge = await maker.rounds.merge(round_id, parts)
         record = Record(
             run_id=RUN,
             fragment=0,
@@ -170,10 +170,10 @@ def test_a_contribution_that_is_left_out_changes_nothing(tmp_path: Path) -> None
 def test_a_round_that_is_given_up_after_its_merge_changes_nothing(tmp_path: Path) -> None:
     async def scenario(pair: Pair) -> None:
         offer = await pair.offer()
-        pair.ours.open_round(offer.round)
-        await pair.ours.add_contribution(offer.round, A, offer.payload)
-        await pair.ours.merge(offer.round, [Contributor(A, offer.tokens, offer.steps)])
-        pair.ours.drop_round(offer.round)
+        pair.ours.rounds.open(offer.round)
+        await pair.ours.rounds.add(offer.round, A, offer.payload)
+        await pair.ours.rounds.merge(offer.round, [Contributor(A, offer.tokens, offer.steps)])
+        pair.ours.rounds.drop(offer.round)
         await pair.merge(await pair.offer(attempt=1))
         await pair.offer()
 
@@ -272,18 +272,18 @@ def test_merges_of_the_longest_honest_contributions_are_accepted(tmp_path: Path)
     async def scenario(pair: Pair) -> None:
         storage, round_id = pair.ours, pair.round()
         parts = [Contributor(PeerId(f"p{index}"), 10, 2) for index in range(64)]
-        storage.open_round(round_id)
+        storage.rounds.open(round_id)
         for index, part in enumerate(parts):
             local = pair.state.anchor.copy()
             local[index] = 1e9
             payload = storage.replica.encode_with_error(0, 1, local, None).payload
-            await storage.add_contribution(round_id, part.peer, payload)
-        pair.theirs.replica.apply(0, 2, (await storage.merge(round_id, parts)).payload)
-        group = await storage.aggregate(round_id, parts)
-        assert (group.steps, group.tokens, storage.aggregated(round_id)) == (128, 640, group)
+            await storage.rounds.add(round_id, part.peer, payload)
+        pair.theirs.replica.apply(0, 2, (await storage.rounds.merge(round_id, parts)).payload)
+        group = await storage.rounds.aggregate(round_id, parts)
+        assert (group.steps, group.tokens, storage.rounds.aggregated(round_id)) == (128, 640, group)
         assert np.count_nonzero(pair.theirs.replica.check_contribution(0, group.payload)[:]) == 64
-        storage.drop_round(round_id)
-        assert storage.aggregated(round_id) is None
+        storage.rounds.drop(round_id)
+        assert storage.rounds.aggregated(round_id) is None
 
     play(tmp_path, scenario)
 

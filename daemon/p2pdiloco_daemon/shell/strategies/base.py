@@ -5,10 +5,10 @@ from abc import ABC, abstractmethod
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.spans import unpacked
-from p2pdiloco_bootstrap.http.peer_api import (
-    GossipSource,
-)
+from p2pdiloco_bootstrap.http.peer_api import GossipSource
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.delivery import Weights
 from p2pdiloco_daemon.learner.rollout_speed import RolloutSpeed
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.status import view
@@ -45,7 +45,7 @@ class StrategyHandlers(ABC):
         # A kept difference could make a variance negative.
         keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
         if (lookahead := self._storage.lookahead(p)) or keep:
-            start = learners.Weights(state.anchor, lookahead)
+            start = Weights(state.anchor, lookahead)
             learner.rebase(p, state.version, start, keep, offered)
         else:
             learner.install(p, state.version, state.anchor)
@@ -54,23 +54,23 @@ class StrategyHandlers(ABC):
         """Posts what the core has to know. Counters must reach it in their order."""
         post = self._shell.post
         match event:
-            case learners.Ready():
+            case messages.Ready():
                 post(events.LearnerStarted(event.overhead_s))
-            case learners.StepsDone():
+            case messages.StepsDone():
                 step_s = event.step_s / event.steps
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
                 blocks = unpacked(event.blocks)
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
-            case learners.Alive(activity) if self._is_scoring != (activity == _SCORING):
+            case messages.Alive(activity) if self._is_scoring != (activity == _SCORING):
                 self._is_scoring = activity == _SCORING
                 post(events.ScoringChanged(self._is_scoring))
-            case learners.BatchesSeen(tag):
+            case messages.BatchesSeen(tag):
                 post(events.BatchesSeen(tag))
-            case learners.LoopEnded():
+            case messages.LoopEnded():
                 post(events.LoopEnded())
-            case learners.Idle() | learners.ShareQueued():
+            case messages.Idle() | learners.ShareQueued():
                 self._speed = self._speed or RolloutSpeed(_now())
-            case learners.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):
+            case messages.Installed(fragment, version, _, tokens, kept_steps, kept_tokens):
                 post(events.FragmentInstalled(fragment, version, tokens, kept_steps, kept_tokens))
             case learners.RoundLeft():
                 post(events.FragmentInstalled(event.fragment, event.version, event.tokens))

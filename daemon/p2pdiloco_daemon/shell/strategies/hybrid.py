@@ -7,6 +7,7 @@ from p2pdiloco.optim.mixing import mix_parameters
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import MixId
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.strategies.gossip.handlers import LEARNER_DIED
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Swap, Vectors
@@ -44,9 +45,9 @@ class HybridHandlers(QuorumHandlers):
                 self._versions[take.fragment] = take.version
                 self._vectors.offer(Swap(mix, event.values, take.partners))
                 self._shell.post(events.ValuesTaken(take.fragment, take.round))
-            case learners.SnapshotRefused() if take := self._takes.pop(event.request_id, None):
+            case messages.SnapshotRefused() if take := self._takes.pop(event.request_id, None):
                 self._values_lost(take, event.reason)
-            case learners.Blended():
+            case messages.Blended():
                 self._blended(event)
             case learners.Died():
                 self._takes.clear()
@@ -68,7 +69,7 @@ class HybridHandlers(QuorumHandlers):
             self._blends.pop(p, None)
             self._values_lost(action, LEARNER_DIED)
 
-    def _blended(self, event: learners.Blended) -> None:
+    def _blended(self, event: messages.Blended) -> None:
         if action := self._blends.pop(event.fragment, None):
             if event.done:
                 self._shell.post(events.ValuesBlended(action.fragment, action.round))

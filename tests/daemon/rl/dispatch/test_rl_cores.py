@@ -41,6 +41,7 @@ from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
 from p2pdiloco_daemon.rl.dispatch.share_receiver import ShareReceiver
@@ -132,7 +133,7 @@ class RlNode:
 
     def _on_learner(self, event: learners.LearnerEvent) -> None:
         self.living.shell.strategy.on_learner(event)
-        if isinstance(event, learners.Ready):
+        if isinstance(event, messages.Ready):
             self.receiver.learner_started()
 
 

@@ -9,6 +9,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.predictions import prediction_distance, unpack_predictions
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.strategies.gossip.outer_step import GossipOuterStep
@@ -33,9 +34,9 @@ class DisagreementMonitor:
         self._distances = Curve()
 
     def on_learner(self, event: learners.LearnerEvent) -> None:
-        if isinstance(event, learners.Evaluated):
+        if isinstance(event, messages.Evaluated):
             self._vectors.predictions = _sound(event.predictions)
-        elif isinstance(event, learners.StepsDone):
+        elif isinstance(event, messages.StepsDone):
             self._step = event.step
 
     def status(self) -> view.Disagreement:

@@ -10,6 +10,7 @@ from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import MixId
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.shell.strategies.gossip.disagreement import DisagreementMonitor
@@ -58,11 +59,11 @@ class GossipHandlers(StrategyHandlers):
         match event:
             case learners.Snapshot() if cut := self._cuts.pop(event.request_id, None):
                 self._shell.start(self._cut(cut, event.values), f"cut fragment {cut.fragment}")
-            case learners.SnapshotRefused() if cut := self._cuts.pop(event.request_id, None):
+            case messages.SnapshotRefused() if cut := self._cuts.pop(event.request_id, None):
                 self._unfinished(cut, event.reason)
             case learners.RoundLeft():
                 self._round_left(event)
-            case learners.Installed():
+            case messages.Installed():
                 self._installed(event)
             case learners.Died():
                 for cut in self._cuts.values():
@@ -115,7 +116,7 @@ class GossipHandlers(StrategyHandlers):
         with self._reporting_failure(action):
             self._finished(await self._storage.compute(self._outer.finish, action, start, local))
 
-    def _installed(self, event: learners.Installed) -> None:
+    def _installed(self, event: messages.Installed) -> None:
         match self._endings.get(event.fragment):
             case (_, FragmentState() as state) if state.version == event.version:
                 del self._endings[event.fragment]

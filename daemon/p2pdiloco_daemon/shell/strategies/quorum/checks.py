@@ -6,8 +6,8 @@ import math
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol import events
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
+from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.lineage_log import Checkpoint, checkpoint_of
 
 DEADLINE_S = 600.0
 """The longest wait for a whole model. The score has a deadline of its own."""

@@ -14,6 +14,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import describe
 from p2pdiloco_bootstrap.http.peer_api import Contribution
 from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.shell.strategies.quorum.audits import Audits
@@ -37,14 +38,14 @@ class QuorumHandlers(StrategyHandlers):
             case actions.DropContribution(fragment):
                 self._storage.drop_contribution(fragment)
             case actions.PullContribution(round_id, peer):
-                self._storage.open_round(round_id)
+                self._storage.rounds.open(round_id)
                 self._shell.start(self._pull(round_id, peer), f"pull {round_id} of {peer}")
             case actions.MergeRound():
                 self._shell.start(self._merge(action), f"merge {action.round}")
             case actions.MergeGroup():
                 self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
             case actions.ScreenContributions(round_id, parts):
-                self._screener.start(action, self._storage.pulled(round_id, parts))
+                self._screener.start(action, self._storage.rounds.running[round_id].deltas(parts))
             case actions.AuditMerge(record):
                 self._shell.start(self._audits.audit(action), f"audit {describe(record)}")
             case actions.DropProof(digest):
@@ -56,7 +57,7 @@ class QuorumHandlers(StrategyHandlers):
             case actions.ScoreModel():
                 self._shell.start(self._checks.score(), "score the model")
             case actions.DropRound(round_id):
-                self._storage.drop_round(round_id)
+                self._storage.rounds.drop(round_id)
             case actions.CommitRecord(record):
                 self._storage.commit(record)
                 self._shell.merged()
@@ -71,7 +72,7 @@ class QuorumHandlers(StrategyHandlers):
         match event:
             case learners.Snapshot() if asked := self._snapshots.pop(event.request_id, None):
                 self._start_encoding(asked, event)
-            case learners.SnapshotRefused() if asked := self._snapshots.pop(event.request_id, None):
+            case messages.SnapshotRefused() if asked := self._snapshots.pop(event.request_id, None):
                 self._shell.post(events.ContributionFailed(asked.round, event.reason))
             case learners.Died():
                 for asked in self._snapshots.values():
@@ -120,7 +121,7 @@ class QuorumHandlers(StrategyHandlers):
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
         try:
             got = await self._contribution(round_id, peer)
-            digest = await self._storage.add_contribution(round_id, peer, got.payload)
+            digest = await self._storage.rounds.add(round_id, peer, got.payload)
         except PeerError as error:
             self._shell.post(events.PullFailed(round_id, peer, str(error), hostile=True))
         except Expected as error:
@@ -150,7 +151,9 @@ class QuorumHandlers(StrategyHandlers):
 
     async def _merge_group(self, action: actions.MergeGroup) -> None:
         try:
-            merged = await self._storage.aggregate(action.round, action.parts, action.density)
+            merged = await self._storage.rounds.aggregate(
+                action.round, action.parts, action.density
+            )
         except P2PDilocoError as error:
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
@@ -159,7 +162,7 @@ class QuorumHandlers(StrategyHandlers):
 
     async def _merge(self, action: actions.MergeRound) -> None:
         try:
-            merge = await self._storage.merge(
+            merge = await self._storage.rounds.merge(
                 action.round,
                 action.parts,
                 action.density,

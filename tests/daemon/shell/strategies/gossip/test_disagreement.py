@@ -9,7 +9,7 @@ from tiny_run import A, B, mix_settings, open_storage
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS, pack_predictions
-from p2pdiloco_daemon.learner import learner as learners
+from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.shell.strategies.gossip.disagreement import COMPARE_S, DisagreementMonitor
 from p2pdiloco_daemon.shell.strategies.gossip.outer_step import GossipOuterStep
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import Vectors
@@ -41,9 +41,9 @@ def test_the_curve_has_a_point_for_each_comparison_that_says_something_new(tmp_p
             for step, mine, theirs in ((10, 1, 1), (20, 1, 1), (30, 1, 2), (40, 2, 2), (50, 2, 2)):
                 partner.told = sure_of(theirs)
                 monitor.on_learner(
-                    learners.StepsDone(step, steps=1, tokens=1, step_s=1, stall_s=0, loss=1)
+                    messages.StepsDone(step, steps=1, tokens=1, step_s=1, stall_s=0, loss=1)
                 )
-                monitor.on_learner(learners.Evaluated(1.0, step, 0.1, sure_of(mine)))
+                monitor.on_learner(messages.Evaluated(1.0, step, 0.1, sure_of(mine)))
                 await asyncio.sleep(COMPARE_S)
             comparing.cancel()
             assert monitor.status().curve == ((10, 0.0), (30, 1.0), (40, 0.0))

@@ -1,0 +1,31 @@
+"""A whole model with the records that vouch for it."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.replica import Replica
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.register import FragmentProgress
+
+
+class FragmentCheckpoint(NamedTuple):
+    """A fragment's state, and the newest records that lead to it."""
+
+    state: FragmentState
+    records: tuple[Record, ...]
+
+
+Checkpoint = Sequence[FragmentCheckpoint]
+
+
+def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Checkpoint | None:
+    """Returns the current model, or None while a state is missing or is ahead of its chain."""
+    checkpoint = []
+    for register in registers:
+        state, chain = replica.state(register.index), register.chain
+        digest = chain and (chain.head.state_digest if chain.head else chain.digest)
+        if not (state and chain and state.digest == digest):
+            return None
+        checkpoint.append(FragmentCheckpoint(state, tuple(chain.records)))
+    return checkpoint

@@ -1,0 +1,108 @@
+"""Reads back what `lineage_log` has written. All calls block."""
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.optim.paging import Buffer
+from p2pdiloco.optim.replica import Replica
+from p2pdiloco.protocol.lineage import (
+    RECORDS_KEPT,
+    Chain,
+    Record,
+    Signer,
+    Weight,
+    check_record,
+    describe,
+    unpack_record,
+)
+from p2pdiloco_daemon.storage.files import read_head
+from p2pdiloco_daemon.storage.store import StoredFragment, StoredMerge
+
+logger = logging.getLogger(__name__)
+
+
+def replay(
+    stored: StoredFragment,
+    run_id: str,
+    genesis_digest: str,
+    signer: Signer,
+    replica: Replica,
+    on_merge: Callable[[Record, Buffer], None],
+) -> Chain:
+    """Replays the log into the replica, and returns the chain of its records.
+
+    Raises PeerError if the snapshot is not of this run. An invalid merge ends it with a warning.
+    """
+    chain = _chain_at(stored, run_id, genesis_digest, signer)
+    replica.put(stored.state)
+    try:
+        for merge in stored.merges:
+            record = _record_after(chain, merge, run_id, signer)
+            _replay_merge(replica, record, merge.payload)
+            on_merge(record, merge.payload)
+            chain.append(record)
+    except PeerError as error:
+        p = stored.state.fragment
+        logger.warning(
+            "fragment %d: the replay of the log stops at v%d: %s", p, chain.version, error
+        )
+    return chain
+
+
+def saved_heads(directory: Path) -> Iterator[tuple[int, Weight]]:
+    """Yields each fragment's newest version that reads, and its weight. It verifies no record."""
+    for folder in directory.glob("fragments/[0-9]*"):
+        files = [p for p in folder.glob("*") if p.suffix in (".snapshot", ".merge")]
+        versions = sorted(((int(p.stem), p) for p in files if p.stem.isdecimal()), reverse=True)
+        for version, path in versions:
+            with suppress(P2PDilocoError, ValueError):  # a running node may have pruned it
+                record = read_head(path, int(folder.name), version).record
+                yield version, unpack_record(record).weight if record else Weight()
+                break
+
+
+def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer) -> Record:
+    """Returns the merge's record. Raises PeerError unless it follows the head of the chain."""
+    record = unpack_record(merge.record)
+    check_record(record, run_id, signer)
+    if record.version != chain.version + 1 or record.parent != chain.digest:
+        raise PeerError(f"{describe(record)} does not continue the chain")
+    return record
+
+
+def _replay_merge(replica: Replica, record: Record, payload: Buffer) -> None:
+    """Applies a merge. Raises PeerError unless it leads to the state that its record names."""
+    state = replica.follow(record, payload)
+    if state.digest != record.state_digest:
+        raise PeerError(f"{describe(record)} does not give the state digest in its record")
+    replica.put(state)
+
+
+def _chain_at(stored: StoredFragment, run_id: str, genesis_digest: str, signer: Signer) -> Chain:
+    """Returns the chain that ends at a snapshot. Raises PeerError unless its record is valid."""
+    if stored.record is None:
+        if stored.state.digest != genesis_digest:
+            raise PeerError("its version 0 is not this run's genesis")
+        return Chain(0, genesis_digest)
+    record = unpack_record(stored.record)
+    check_record(record, run_id, signer)
+    if record.state_digest != stored.state.digest:
+        raise PeerError(f"its snapshot of v{record.version} does not match its record")
+    lineage = _connected_to(record, stored.earlier)
+    return Chain(lineage[0].version - 1, lineage[0].parent, lineage)
+
+
+def _connected_to(record: Record, earlier: Sequence[bytes]) -> list[Record]:
+    """Returns `record` after its unbroken run of ancestors in `earlier`, oldest first. They account
+    for tokens that were merged since the ledger was saved, and locate forks."""
+    connected = [record]
+    with suppress(PeerError):  # what does not read ends the chain as well
+        for packed in reversed(earlier[-(RECORDS_KEPT - 1) :]):
+            before = unpack_record(packed)
+            if before.digest != connected[-1].parent:
+                break
+            connected.append(before)
+    return connected[::-1]
