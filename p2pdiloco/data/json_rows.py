@@ -20,8 +20,7 @@ WHOLE_CHARACTERS_MAX = 1 << 20
 """An outermost object that is larger is read key by key, because it may wrap all rows."""
 
 KEYS_MAX = 1000
-"""The most keys of an object that is read key by key, which is slow. No row has that many
-columns."""
+"""The most keys of an object that is read key by key, which is slow. No row has as many."""
 
 _BEGINNING = re.compile(
     r"""[\s\[]*+\{\s*+("[^"\n]*+"|'\w+')\s*:|\s*+\[\s*+"(\\.|[^"\\\n])*+"\s*+,\s*+\""""

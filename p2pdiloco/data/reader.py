@@ -64,8 +64,7 @@ def read_sources(
     progress: Progress | None = None,
     start: int = 0,
 ) -> Iterator[tuple[int, Record]]:
-    """Yields the records of `sources[start:]` as `read_records` does, each after the index of its
-    source."""
+    """Like `read_records` for `sources[start:]`, with the index of each record's source."""
     if data.encoding is not None:
         check_encoding(data.encoding)
     records = _Reader(data, report, progress).numbered(sources, start)

@@ -12,7 +12,7 @@ from p2pdiloco.models.fit import Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
 
 BF16_MIN_PARAMETERS = 5_000_000
-"""Below this many parameters bf16 autocast won nothing on any machine tried."""
+"""Below this many parameters bf16 autocast is no faster."""
 
 FIRST_LOSS_SCALE = 2.0**14
 """A quarter of `torch.amp.GradScaler`'s, since each halving costs a step of every new learner."""

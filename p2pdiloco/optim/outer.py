@@ -62,11 +62,10 @@ class OuterStep:
         The last two keep the sum exact where periods alternate: what a gradient still has to move
         is then lr / (1 - mu) * mu^2 * momentum at all times, of which every merge delivers the part
         1 - mu_h. (AutoLoCo, arXiv 2609.36662, says that momentum and learning rate must follow H;
-        its formulas we have not seen. These are ours.)
+        the formulas are ours.)
 
-        For long periods the same formulas enlarge the step itself, and an outer gradient does not
-        grow as its period does. In training with three seeds, they cost up to 0.11 nats per byte
-        at a momentum of 0.8, and gained nothing at 0.3.
+        Long periods keep the usual step: these formulas would enlarge it, although an outer
+        gradient does not grow as its period does.
         """
         parts = max(1, (2 * PARTS * period_steps + inner_steps) // (2 * inner_steps))
         if parts >= PARTS or momentum == 0.0:

@@ -55,7 +55,7 @@ class NodeConfig:
     owner: str = ""
     """The owner's public key, in hex."""
     deck: Deck | None = None
-    """The order of the training data, if that is dealt out."""
+    """The order of the training data, if that is sharded among the members."""
     step_tokens_max: int = TOKENS_MAX
     """The most tokens that the spec allows an inner step to have."""
     wait_for: int = 0

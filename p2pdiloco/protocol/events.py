@@ -49,7 +49,7 @@ class StepsDone:
     tokens_per_s: float | None = None
     """The speed to announce, where the time of the steps says nothing about it."""
     blocks: tuple[Span, ...] = ()
-    """The dealt blocks of the data that these steps have begun."""
+    """The assigned blocks of the data that these steps have begun."""
 
 
 @dataclass(frozen=True, slots=True)

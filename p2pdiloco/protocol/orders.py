@@ -35,10 +35,8 @@ Verify = Callable[[PeerId, bytes, bytes], bool]
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
-    """Shuts out `members`, and all who show one of `invites` except for those that are `kept`.
-
-    Those who stay are listed because a time of admission could be backdated.
-    """
+    """Bans `members`, and all who show one of `invites` except for those that are `kept`. Those who
+    stay are listed because a time of admission could be backdated."""
 
     members: Annotated[tuple[PeerText, ...], Field(max_length=REVOKED_MAX)] = ()
     invites: Annotated[tuple[InviteKey, ...], Field(max_length=REVOKED_MAX)] = ()
@@ -91,8 +89,7 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Takes every fragment back to its target. The order's number is the *epoch* of all merges
-    that follow from there."""
+    """Reverts every fragment to its target. Later merges have the order's number as *epoch*."""
 
     targets: Annotated[tuple[Target, ...], Field(min_length=1, max_length=TARGETS_MAX)]
     kind: Literal["rollback"] = "rollback"

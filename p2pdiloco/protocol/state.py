@@ -200,7 +200,7 @@ class CoreState:
     # Kept by `verdicts.py` and the auditor.
     evidence: Evidence = field(default_factory=Evidence)
     faulty: dict[PeerId, Accusation] = field(default_factory=dict)
-    """The keys that are taken to be faulty, which may include ours; all of a named invite."""
+    """The keys that are taken to be faulty, which may include ours; all of a flagged invite."""
     proofs: dict[PeerId, Record] = field(default_factory=dict)
     """For each member that is proven faulty, a false record that it has signed."""
     audits: Counter[str] = field(default_factory=Counter)
@@ -359,7 +359,7 @@ class CoreState:
             raise PeerError(f"fragment {fragment}; the run has {len(self.registers)}")
 
     def cooled_down(self, peer: PeerId) -> bool:
-        """Whether the peer is neither banned nor named as faulty."""
+        """Whether the peer is neither banned nor flagged as faulty."""
         return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
@@ -417,8 +417,8 @@ class CoreState:
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)
 
-    def believed(self, ready: Heard) -> Heard:
-        """Returns one heartbeat of each member, with the speed that it is believed to have."""
+    def with_capped_speeds(self, ready: Heard) -> Heard:
+        """Returns one heartbeat of each member, with its claimed speed capped."""
         return ready
 
     @property
@@ -436,7 +436,7 @@ class CoreState:
 
     def swarm_step_s(self) -> float:
         """Returns the median step time of this learner and (a sample of) the other ready ones."""
-        heard = self.believed(self.membership.ready(self.now))
+        heard = self.with_capped_speeds(self.membership.ready(self.now))
         steps = [h.step_s for _, h in heard if h.step_s > 0]
         if self.step_s > 0:
             steps.append(self.step_s)

@@ -129,8 +129,8 @@ def lora_fine_tuning() -> Recipe:
 
 
 def scaled_adapter() -> Recipe:
-    """An adapter is merged sparsely and often. beta1 is lower, because the outer step's trend
-    already adds momentum."""
+    """An adapter is merged sparsely and often. beta1 is lower, because the outer EMA already adds
+    momentum."""
     return {
         "inner.betas": (0.7, 0.95),
         "outer.trend_decay": 0.85,
@@ -147,7 +147,7 @@ def divided_batch() -> Recipe:
 
 
 def gossiped_adapter() -> Recipe:
-    """The same in gossip, where outer momentum takes the place of the trend."""
+    """The same in gossip, where outer momentum takes the place of the EMA."""
     return {
         "inner.batch_divisor": 4,
         "inner.betas": (0.5, 0.95),
@@ -232,8 +232,7 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 
 
 def factored(base: Recipe, is_new: bool) -> Recipe:
-    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1.
-    On small models that trains as well as a dense Mix2."""
+    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1."""
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 
 

@@ -27,7 +27,7 @@ AWAY_S, DAYS_S = 60.0, 3 * 86_400.0
 END_TOKENS = 80_000
 HELD_S = 300.0
 """A member that does not hold the state this long after the last outage never will."""
-LOOK_S = 0.25
+POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ def _time_until_held(world: World, body: Rollback, limit: float) -> dict[PeerId,
                     took_s[machine.name] = world.now - heard_at[machine.name]
             elif not machine.node and machine.name in world.final_models:
                 world.start(machine)  # it may have finished once more before it heard
-        world.run(until=world.now + LOOK_S)
+        world.run(until=world.now + POLL_S)
     return took_s
 
 

@@ -28,8 +28,7 @@ SETTLE_S = 15.0
 TERMS_MIN = 8
 SHARE_MAX = 0.8
 """Largest share of the merges by one machine, checked from `TERMS_MIN` terms on, since with fewer
-one may get all by chance. The maximum in 600 trials was 0.68, by one of three machines. A machine
-that wins every election exceeds 0.8 in half of the trials."""
+one may get all by chance. Fair elections stay below 0.7."""
 STEP_S = 1.0
 """Interval between recovery checks, which let a trial end before its time limit."""
 

@@ -34,7 +34,7 @@ _ClassName = Annotated[
 
 
 class DataSpec(Section):
-    """The data. From protocol 6 on, shared data is dealt out among the members."""
+    """The data. From protocol 6 on, shared data is sharded among the members."""
 
     source: Literal["kjv", "files", "datasets", "own"] = "kjv"
     """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:

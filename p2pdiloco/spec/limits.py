@@ -38,7 +38,7 @@ class SecuritySpec(Section):
 
 
 class EndSpec(Section):
-    """The end of the run. Without either key it goes on until `p2pdiloco finish`."""
+    """The end of the run. Without either key it trains until `p2pdiloco finish`."""
 
     tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
     """Merged tokens of all members together. In the task vision an image counts as one token."""

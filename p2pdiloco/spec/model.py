@@ -53,4 +53,4 @@ class AdapterSpec(Section):
     freeze_a: bool = False
     """Train only the B matrices, whose mean is exact: for many members, or unlike data."""
     start: str | None = added(None)
-    """An earlier LoRA adapter of this rank to go on from: a folder, or a name on the hub."""
+    """An earlier LoRA adapter of this rank to resume from: a folder, or a name on the hub."""

@@ -30,8 +30,7 @@ with warnings.catch_warnings():
 log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
-"""The timeout of a DHT call on fast links. With hivemind's 3 s, one hung peer made a store take
-6 s."""
+"""The timeout of a DHT call on fast links. A hung peer delays a store by two of them."""
 
 CALLS_IN_A_ROW = 4
 

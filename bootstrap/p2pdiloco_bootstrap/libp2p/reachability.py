@@ -225,8 +225,7 @@ class Reachability:
                 self._refusals.begin(PeerId(relay), now)
 
     def _by_preference(self, peers: Iterable[str]) -> list[str]:
-        """Dedicated relays, bootstrap peers, and then the others in an order that differs on each
-        host, to spread the load."""
+        """Dedicated relays, bootstrap peers, then others, shuffled per host to spread load."""
 
         def rank(peer: str) -> tuple[bool, bool, bytes]:
             spread = blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
@@ -235,8 +234,7 @@ class Reachability:
         return sorted(peers, key=rank)
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool | None:
-        """Reserves or renews a slot. Returns whether a usable one was granted, or None if the
-        relay does not answer."""
+        """Reserves or renews a slot. Returns whether it is usable; None without an answer."""
         try:
             timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
             slot = await reserve(self._control, relay, timeout_s)
@@ -316,8 +314,7 @@ def dialed_address(answer: bytes) -> str | None:
 
 
 def one_per_family(addresses: Iterable[str]) -> tuple[str, ...]:
-    """Keeps the first IPv6 address and the first other one, so that a record has room for all
-    relays."""
+    """Keeps one IPv6 address and one other, so that a record has room for all relays."""
     first: dict[bool, str] = {}
     for address in addresses:
         first.setdefault(address.startswith("/ip6"), address)

@@ -105,7 +105,7 @@ class Gate:
         self.complaint: str | None = None
         """Why a member refused us in the last handshake, if it did."""
         self.on_orders: Callable[[Sequence[Order]], None] = self._add_orders
-        """Takes unverified orders. Whoever else changes the log replaces it."""
+        """Callback for received orders, which are unverified. The log's owner overrides it."""
         self.visits = Visits(self._judge_visitor, clock)
         self._identity, self._owner, self._orders, self._clock = identity, owner, orders, clock
         self._verified = lru_cache(CERTIFICATES_KEPT)(self._verify)

@@ -31,7 +31,7 @@ from p2pdiloco_daemon.attach.owner import FirstPeer, write_run
 from p2pdiloco_daemon.attach.samples import fingerprints
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_directory
 
-LOOK_S = 0.05
+POLL_S = 0.05
 TELL_S = 10.0
 """The reason for a wait is shown after this long, and then at most this often."""
 
@@ -129,7 +129,7 @@ class Membership:
         assert leader
         leader.is_held = not (leader.counts_steps or leader.is_finished)
         if leader.is_held:
-            leader.wait(LOOK_S)
+            leader.wait(POLL_S)
         return leader.is_held
 
     @property
@@ -191,7 +191,7 @@ class Membership:
 
     def _has_weights(self) -> bool:
         assert self.leader
-        self.leader.wait(LOOK_S)
+        self.leader.wait(POLL_S)
         return self.leader.has_model
 
     def _wait(self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
@@ -205,7 +205,7 @@ class Membership:
             if now > self._tell_at and reason() != told:
                 self._tell_at, told = now + TELL_S, reason()
                 self._request.say(f"waiting for the run's weights: {told}")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return value
 
     def _device(self) -> str:

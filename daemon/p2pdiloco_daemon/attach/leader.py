@@ -18,7 +18,7 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 EXPECTED_INSTALL_SHARE = 0.01
 """The share of its step time for which a slow script waits for an announced install."""
 
-ANSWER_S, LOOK_S = 5.0, 0.1
+ANSWER_S, POLL_S = 5.0, 0.1
 """A leaving script gives its node this long to say how long to wait, and checks so often."""
 
 FIRST_STEP_S = 0.1
@@ -26,8 +26,7 @@ FIRST_STEP_S = 0.1
 
 
 class Leader:
-    """Rank 0's side of the exchange with the node. `say` shows a line to the user. Only `linger`
-    and `wait` wait."""
+    """Rank 0's link to the node. `say` prints for the user. Only `linger` and `wait` block."""
 
     def __init__(
         self, link: NodeLink, tensors: FragmentAccess, device: str, say: Callable[[str], None]
@@ -107,17 +106,15 @@ class Leader:
         return steps_s / num_steps
 
     def linger(self) -> None:
-        """Serves the node until the last steps are merged, or for as long as it says. Set
-        `has_loop_ended` first."""
+        """Waits for the last merge, as long as the node allows. Set `has_loop_ended` first."""
         began = time.monotonic()
         while self._num_steps and self.has_model and (session := self._session):
             if time.monotonic() >= began + session.linger.timeout_s:
                 return
-            self.wait(LOOK_S)
+            self.wait(POLL_S)
 
     def tell_unmerged(self, num_uncounted: int) -> None:
-        """Reports unmerged steps on leaving. `num_uncounted` are those since the last
-        `after_steps`."""
+        """Reports unmerged steps on leaving. `num_uncounted` came after `after_steps`."""
         total = self._num_steps + num_uncounted
         pending = self._session.num_pending if self._session else 0
         if num := min(total, pending + self._num_unmerged + num_uncounted):

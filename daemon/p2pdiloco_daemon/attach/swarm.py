@@ -383,8 +383,7 @@ def _after_optimizer_step(optimizer: Optimizer, *_arguments: object) -> None:
 
 @cache
 def _watch_optimizers() -> None:
-    """Installs the global step hook, for good: removing it could disturb a step in another
-    thread."""
+    """Installs the global step hook for good: its removal could disturb another thread's step."""
     register_optimizer_step_post_hook(_after_optimizer_step)
 
 
@@ -406,8 +405,7 @@ def _close_all() -> None:
 
 
 def _forget_all() -> None:
-    """Closes the sockets in a forked data loader, which must not keep them open after the
-    script."""
+    """Closes the sockets in a forked data loader, where they could outlive the script."""
     while _OPEN:
         swarm = _OPEN[-1]
         swarm._unhook()

@@ -41,7 +41,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="N",
         help="end after so many passes over the data",
     )
-    end.add_argument("--no-end", action="store_true", help="go on until `p2pdiloco finish`")
+    end.add_argument("--no-end", action="store_true", help="train until `p2pdiloco finish`")
     add_run_options(parser)
     parser.set_defaults(run=run)
 

@@ -69,13 +69,13 @@ PAGE_PORT = 8699
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "bootstrap",
-        help="start a run: its first peer, and the invite to it",
+        help="start a run: its first (bootstrap) peer and invite",
         description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
         "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
         "the merges, and keeps the newest model for `p2pdiloco export`, and the best one if this "
         "machine can score it. It says "
-        "who can use the invite. Members behind home routers go on without it only if the run "
+        "who can use the invite. Members behind home routers continue without it only if the run "
         "has a relay, or a member that can be dialed.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
@@ -145,7 +145,7 @@ def add_peer_options(parser: argparse._ActionsContainer) -> None:
         "--patience",
         type=count_of("scores"),
         metavar="N",
-        help="early stopping: end the run for good after N held-out scores without a new best, "
+        help="early stopping: end the run for good after N evaluations without a new best, "
         "counting at most one in each 5%% of the run (default: train to the end)",
     )
     add_forget_option(parser, KEPT_BY_FIRST_PEER)

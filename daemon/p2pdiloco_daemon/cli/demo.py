@@ -78,7 +78,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Starts a bootstrap peer and several nodes on this machine, each a process of "
         "its own with its own identity, learner and status page. They find each other and train a "
         "small language model on the King James Bible, or what --task names. Kill one while it "
-        "runs: the others go on. Ctrl-C ends the demo cleanly and prints what came out; press it "
+        "runs: the others continue. Ctrl-C ends the demo cleanly and prints the result; press it "
         "again to hurry.",
     )
     parser.add_argument(
@@ -92,7 +92,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--dir",
         type=Path,
-        help="keep everything in this directory; a second demo in it goes on where the first ended "
+        help="keep everything in this directory; a second demo in it resumes where the first ended "
         "(default: a temporary one, of which the checkpoint is kept)",
     )
     parser.add_argument(

@@ -19,7 +19,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "leave",
         help="end the node, and keep the service from starting it",
         description="The node saves, tells its peers and exits. Nothing is deleted: "
-        "`p2pdiloco export` still works, and `p2pdiloco join` goes on with the run.",
+        "`p2pdiloco export` still works, and `p2pdiloco join` resumes the run.",
     )
     add_target_options(parser)
     parser.set_defaults(run=run)

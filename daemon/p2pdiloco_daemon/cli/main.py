@@ -28,7 +28,7 @@ COMMANDS = {
     "train": "fine-tune a model with friends, in one command",
     "new": "write a run's description and its owner's key",
     "check": "try a run's description before it is signed",
-    "bootstrap": "start a run: its first peer, and the invite to it",
+    "bootstrap": "start a run: its first (bootstrap) peer and invite",
     "relay": "connect the members of a run who cannot dial each other",
     "doctor": "check whether this machine can take part",
     "join": "take part in a run",

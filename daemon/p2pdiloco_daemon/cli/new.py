@@ -83,7 +83,7 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
     model.add_argument(
         "--model",
         help="pretrained model to fine-tune: a name on the Hugging Face hub or a folder; also a "
-        "PEFT adapter or a trainer's output folder, to go on from (default: a new model)",
+        "PEFT adapter or a trainer's output folder, to resume from (default: a new model)",
     )
     model.add_argument(
         "--preset",
@@ -135,8 +135,8 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
     parser.add_argument(
         "--task",
         choices=(*DATA_TASKS, "rl"),
-        help="what to learn; dpo learns from preference pairs, and rl from the rewards in --code "
-        "(default: as the data suggests)",
+        help="what to learn; chat is SFT, dpo learns from preference pairs, and rl from the "
+        "rewards in --code (default: as the data suggests)",
     )
     _add_rl_options(parser)
     _add_end_options(parser)
@@ -162,13 +162,13 @@ def _add_rl_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--code",
         metavar="FILE",
-        help="for rl: a Python file with reward functions as TRL takes them, tools, or a class "
+        help="for RL: a Python file with reward functions as TRL takes them, tools, or a class "
         "with reset and step; members are asked to run it",
     )
     parser.add_argument(
         "--prompts",
         metavar="FILE",
-        help="for rl: rows with a prompt and any other columns; it is sent to the members",
+        help="for RL: rows with a prompt and any other columns; it is sent to the members",
     )
 
 
@@ -179,7 +179,7 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         type=token_count,
         metavar="N",
         help="end the run after this many merged tokens or images, such as 50M (default: see "
-        "--epochs; else it goes on until `p2pdiloco finish`)",
+        "--epochs; else it trains until `p2pdiloco finish`)",
     )
     end.add_argument(
         "--epochs",

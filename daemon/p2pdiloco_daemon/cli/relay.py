@@ -34,7 +34,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Serves one run as relay and meeting point, on a machine that others can "
         "dial, until you press Ctrl-C. It holds no model and no data, and does not load torch. "
         "With an INVITE it serves a run that has started. Without one it prints a ticket for the "
-        "owner's `p2pdiloco bootstrap --relay`, or goes on with the run that it served before. "
+        "owner's `p2pdiloco bootstrap --relay`, or resumes the run that it served before. "
         "Without --listen, --port and --announce it keeps those of its last start.",
     )
     parser.add_argument(

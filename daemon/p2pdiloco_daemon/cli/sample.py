@@ -16,12 +16,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "sample",
         help="chat with an exported model, let it write text, or classify images",
         description="A chat model in DIR answers the PROMPT, or without one each line that you "
-        "type. Of any other model this prints the PROMPT and how the model goes on. A "
+        "type. Of any other model this prints the PROMPT and its completion. A "
         "classifier names the likeliest classes of each --image.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="as `export` wrote it")
     parser.add_argument(
-        "--prompt", type=_valid_text, default="", help="a message, or text to go on from"
+        "--prompt", type=_valid_text, default="", help="a message, or text to complete"
     )
     parser.add_argument(
         "--tokens",

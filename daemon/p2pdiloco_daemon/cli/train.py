@@ -45,7 +45,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Does the owner's whole job: writes a run's description and key as `new` "
         "does, checks and serves the run as `bootstrap` does, prints the invites, trains here as "
         "`join` does, and at the end shows what was learnt and exports the model. Typed again "
-        "after Ctrl-C or a crash, it goes on. Other options, or an edited or copied FILE, start a "
+        "after Ctrl-C or a crash, it resumes. Other options, or an edited or copied FILE, start a "
         "new run. Exit status 0 means that the model is written.",
         allow_abbrev=False,
     )

@@ -155,8 +155,7 @@ class FinalExport:
 
 
 async def _export(folder: Path, options: list[str]) -> bool:
-    """Writes the folder unless that was done before. An export that fails while it scores the
-    model has written all."""
+    """Writes the folder once. An export that fails in its evaluation has written everything."""
     if not await asyncio.to_thread(_is_free, folder):
         return True
     with queuing_children():

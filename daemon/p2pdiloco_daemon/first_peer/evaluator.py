@@ -1,4 +1,4 @@
-"""Schedules held-out scoring, and passes each score on to the curves and the best model."""
+"""Schedules held-out evaluation, and passes each score on to the curves and the best model."""
 
 import asyncio
 import logging
@@ -29,13 +29,12 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
 DUTY_CYCLE = 0.03
-"""The share of the time that scores take in a child, with its start. A learner has its own
-`score_budget`."""
+"""The share of time for evaluations in a child, start included. A learner has `score_budget`."""
 PAUSE_MIN_S = 60.0
 """The shortest time between two scores, and before the first."""
 PAUSE_SHARE = 0.1
 """A learner may score sooner once this share of the run is merged, so a short run has a curve."""
-LOOK_S = 1.0
+POLL_S = 1.0
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
@@ -46,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 
 class Evaluator:
-    """Scores the model, or its `average`. The constructor reads the directory, and blocks."""
+    """Evaluates the model, or its `average`. The constructor reads the directory, and blocks."""
 
     def __init__(
         self,
@@ -148,14 +147,14 @@ class Evaluator:
         must_wait: Callable[[], bool] = lambda: False,
         uses_learner: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Scores the base and new models unless they `must_wait`, and the final one at once. A
+        """Evaluates the base and new models unless they `must_wait`, and the final one at once. A
         learner gets one model at a time, and the base first, since the result needs it anyway."""
         now = asyncio.get_running_loop().time
         due_at, epoch = now() + PAUSE_MIN_S, self._node.state.epoch
         tried_tokens = self._node.strategy.tokens_merged
         awaits_base = self._scores.base is None
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             self._keeper.drop_if_void(self._node.state)
             if self._is_finished:
                 self._storage.disk.save_deferred(ignores_budget=True)
@@ -282,7 +281,7 @@ class Evaluator:
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
     async def _rescore_in(self, precision: str, score: Score) -> None:
-        """Scores the best model and the base again, if their scores are of another precision."""
+        """Evaluates the best model and the base again, if their scores are of another precision."""
         if any(each and each.precision != precision for each in (self.best, self._scores.newest)):
             logger.warning("scores are in %s now, so the best model is scored again", precision)
             best, anchors = await self._keeper.read()
@@ -327,7 +326,7 @@ class Evaluator:
         scoring = asyncio.ensure_future(score(anchors, wanted))
         try:
             while not scoring.done() and (is_final or not self._is_finished):
-                await asyncio.wait((scoring,), timeout=LOOK_S)
+                await asyncio.wait((scoring,), timeout=POLL_S)
             if not scoring.done():
                 return None
         finally:

@@ -14,7 +14,7 @@ STAYING = "this peer stays until the last member has left"
 
 ABSENT_S = 120.0
 """A member that falls silent without a goodbye is waited for this long."""
-LOOK_S = 0.2
+POLL_S = 0.2
 
 
 async def linger(
@@ -27,13 +27,13 @@ async def linger(
         await is_gone.wait()
     finally:
         loop.remove_reader(supervisor_fd)
-    await asyncio.sleep(LOOK_S)  # the goodbye of the script's node may be in the inbox
+    await asyncio.sleep(POLL_S)  # the goodbye of the script's node may be in the inbox
     if node and _has_members(node):
         send_event("staying")
         with suppress(OSError):
             say(STAYING)
     while node and _has_members(node):  # noqa: ASYNC110 (the core has no event for it)
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     stop()
 
 

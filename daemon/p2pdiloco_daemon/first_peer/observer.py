@@ -24,7 +24,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
-from p2pdiloco_daemon.first_peer.evaluator import LOOK_S, Evaluator
+from p2pdiloco_daemon.first_peer.evaluator import POLL_S, Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
@@ -222,7 +222,7 @@ class Observer:
         """Orders the end once. It waits for a new score, so that an extended run gets a try."""
         options, seen = self._peer.options, self._evaluator.num_scores_since_best
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             before, seen = seen, self._evaluator.num_scores_since_best
             if seen > before and seen >= patience and not self.shell.node.state.is_ending:
                 with logging_store_errors():
@@ -234,7 +234,7 @@ class Observer:
         """Says for whom the end waits. The first peer logs no notes, and a live line is cut."""
         ending, told = self.shell.node.ending, ""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             if ending.awaited and ending.explanation != told:
                 logger.warning("%s", told := ending.explanation)
 
@@ -243,7 +243,7 @@ class Observer:
         node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
         told_at_tokens = scoring_at_tokens = None
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             tokens, is_scored = node.strategy.tokens_merged, evaluator.is_up_to_date
             is_over = self.shell.finished.is_set() and (is_scored or self.why_unscored)
             if self.shell.finished.is_set() and not is_over and tokens != scoring_at_tokens:

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 RETURN_S = 30.0
 """A node that has gone is expected back for this long, since a killed one is restarted."""
-LOOK_S = 1.0
+POLL_S = 1.0
 SILENT_LOOKS_MAX = 30
 """A node without a beat in so many looks hangs. They are counted, so that a machine may sleep."""
 FINAL_RETRIES = 2
@@ -85,13 +85,13 @@ class OwnLearner:
                         expected_until = loop.time() + RETURN_S
             if self.presence is Presence.READY:
                 self.presence = Presence.EXPECTED
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
         num_silent = 0
         while not concluded.is_set():
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     beats = await asyncio.get_running_loop().sock_recv(node, 4096)
                 num_silent = 0
             except TimeoutError:
@@ -116,7 +116,7 @@ class OwnLearner:
 
     async def _examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         in_child = self.presence in _WITHOUT_LEARNER
         score = self._in_child if in_child else self._in_learner
         work = asyncio.create_task(score(anchors, wanted))

@@ -15,7 +15,7 @@ from p2pdiloco_daemon.rl.results import Results, fetch_results
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 
-LOOK_S, ASK_S = 1.0, 10.0
+POLL_S, ASK_S = 1.0, 10.0
 MEMBERS_MAX = 64
 """The most members that are asked. Of a larger swarm, they are a sample."""
 TEXT_PERIOD_S = 600.0
@@ -39,7 +39,7 @@ class RunRewards:
         register = self._shell.node.state.registers[0]
         first = max(0, register.version)
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             version = max(0, register.version)
             if version < first:  # after a rollback, the steps come again
                 self.shares = ShareReport(names=self.shares.names)

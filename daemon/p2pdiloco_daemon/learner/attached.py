@@ -31,7 +31,7 @@ KEPT_BYTES_MAX = 1 << 30
 """Shared memory up to this size stays allocated between transfers. Faulting it in again takes the
 script several times as long as the copy."""
 
-LOOK_S = 0.2
+POLL_S = 0.2
 """The interval between checks of the backlog, of the run's end, and for advice."""
 
 logger = logging.getLogger(__name__)
@@ -70,8 +70,8 @@ def attached_learner(
     finished: asyncio.Event,
     node: CoreState,
 ) -> AbstractAsyncContextManager["AttachedLearner"]:
-    """Runs an attached learner like `running_learner`. `anchors` returns the swarm's model once the
-    node holds all of it."""
+    """Like `running_learner`, for a script. `anchors` returns the model once the node has it
+    all."""
     return kept_alive(
         lambda fd: AttachedLearner(
             options, on_event, executor, fd, listener, anchors, finished, node
@@ -165,7 +165,7 @@ class AttachedLearner(Learner):
     async def _advise(self, script: Connection[Command]) -> None:
         advice, awaited, linger = ScriptAdvice(self._node), "", None
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             if linger != (linger := advice.linger()) and linger:
                 script.send(linger)
             if awaited != (awaited := self._node.awaited) and awaited:
@@ -180,7 +180,7 @@ class AttachedLearner(Learner):
             if script.num_unsent > UNREAD_BYTES_MAX:
                 script.writer.transport.abort()
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         script.is_ready = False  # nothing more is installed
         await self._transfers.write_model(self._anchors() or [])
         script.send(Stop())

@@ -245,7 +245,7 @@ class Learner(Supervisor[Command, Message]):
         self._send(messages.LearnerSettings(blocks=packed(spans)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
-        """Has the learner go on from base + share * local at its next boundary after a step;
+        """Has the learner resume from base + share * local at its next boundary after a step;
         answered by `RoundLeft`, unless it dies. False if it is not running.
         """
         return self._enqueue(
@@ -322,8 +322,8 @@ class Learner(Supervisor[Command, Message]):
         return (await self.examine(anchors, wants_answers=False)).measured
 
     async def examine(self, anchors: Sequence[Vector], wants_answers: bool) -> IncomingScored:
-        """Scores these values, or has them answer prompts. Training goes on from the learner's own,
-        and a paused learner answers too. Raises P2PDilocoError."""
+        """Evaluates these values, or has them answer prompts. Training resumes from the learner's
+        own, and a paused learner answers too. Raises P2PDilocoError."""
         if not self.is_up:
             raise P2PDilocoError("the learner is not running")
         # The watchdog ends a learner that gives no answer.

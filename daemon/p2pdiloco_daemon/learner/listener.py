@@ -23,7 +23,7 @@ from p2pdiloco_daemon.learner.handshake import (
 )
 from p2pdiloco_daemon.system.processes.channel import pack
 
-LOOK_S = 0.2
+POLL_S = 0.2
 """The interval at which the node's state is polled for a waiting script."""
 LEAVING_S = 1.0
 """A script is refused only after this long: the one before may have left without our notice."""
@@ -75,7 +75,7 @@ class ScriptListener:
                 raise ConnectionAbortedError
             if (reason := self._doing()) != told:
                 connection.sendall(pack(Waiting(told := reason)))
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return self.slot
 
 

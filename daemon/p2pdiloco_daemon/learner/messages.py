@@ -273,7 +273,7 @@ class StepsDone:
     learning_rate: float = 0.0
     """AdamW's rate in the last step."""
     blocks: bytes = b""
-    """The dealt blocks that were begun, packed as in `LearnerSettings`."""
+    """The assigned data blocks that were begun, packed as in `LearnerSettings`."""
     may_score: bool = False
     """Whether the `score_budget` allows a score after these steps."""
 
@@ -391,7 +391,7 @@ class Fitted:
 
 @dataclass(frozen=True, slots=True)
 class Remarked:
-    """A warning for the log. Training goes on."""
+    """A warning for the log. Training continues."""
 
     text: str
 
@@ -415,8 +415,7 @@ class Routed:
         return cls(step, steps, len(counts), bytes(msgpack.packb(kept)))
 
     def counts(self) -> dict[str, list[int]]:
-        """Returns the counts of the layers that had a token. Raises ChannelError unless `of` could
-        have made them."""
+        """Returns the counts of the layers that had a token. Raises ChannelError if malformed."""
         try:
             counts = msgpack.unpackb(self.packed_counts)
         except (ValueError, msgpack.UnpackException) as error:
@@ -469,7 +468,7 @@ class Saving:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFailed:
-    """The inner checkpoint could not be written or read; training goes on."""
+    """The inner checkpoint could not be written or read; training continues."""
 
     reason: str
 

@@ -23,7 +23,7 @@ from p2pdiloco_daemon.storage.files import read_small, write_whole
 from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
-LOOK_S = 0.5
+POLL_S = 0.5
 
 NEEDS_INVITE = "give `p2pdiloco join` an invite; the node keeps its key and its model"
 
@@ -91,7 +91,7 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
             except StoreError as error:
                 logger.log(logging.DEBUG if has_failed else logging.WARNING, "%s", error)
                 has_failed = True
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 def _require_member(gate: Gate) -> None:

@@ -90,10 +90,8 @@ class RunContext:
 
 
 async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
-    """Runs a node until the run is finished, one of `stop_signals`, or `control` stops it.
-
-    Returns whether it has only stopped to pause or to start anew. Raises UserError.
-    """
+    """Runs a node until the run is finished, one of `stop_signals`, or `control` stops it. Returns
+    whether it has only stopped to pause or to start anew. Raises UserError."""
     with stop_signals(options.supervisor_fd) as signalled:
         async with (
             control.watching(),

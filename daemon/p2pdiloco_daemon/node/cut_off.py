@@ -19,7 +19,7 @@ from p2pdiloco_daemon.node.context import NodeContext
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
-LOOK_S = 1.0
+POLL_S = 1.0
 PARTNERS_SAVED = 16
 """Any one of them makes a restarted node wait. All of a large swarm would change too often."""
 
@@ -36,7 +36,7 @@ async def pause_while_cut_off(
     context.control.on_resume = isolation.train_alone
     phase = isolation.phase
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         if context.network.isolation_reason():
             context.status.has_network = await asyncio.to_thread(_has_network)
         _look(isolation, context, shell)
@@ -93,7 +93,7 @@ def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
     has_relay = network.host and network.host.connected_relays()
     is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_first_peer)
     isolation.look(
-        LOOK_S,
+        POLL_S,
         is_in_reach=not is_cut_off,
         present=[member.peer for member, _ in members.ready(state.now)],
         departed={peer for peer, member in members.members.items() if member.left},

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, is_in_use
 
 SERVE_HOURS, SERVE_HOURS_MAX = 24.0, 24 * 365
 """The default covers the rest of a night, and a working day."""
-LOOK_S = 0.5
+POLL_S = 0.5
 YIELD_S = 60.0
 """The longest wait for a serving node to exit. Its machine may be swapping."""
 
@@ -35,7 +35,7 @@ async def lease_ended(directory: Path, until: float | None) -> None:
     if until is None:
         return await asyncio.Future[None]()
     while time.time() < until and await asyncio.to_thread(has_lease, directory):  # noqa: ASYNC110
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 def revoke_lease(directory: Path) -> None:
@@ -44,7 +44,7 @@ def revoke_lease(directory: Path) -> None:
         os.truncate(directory / UNDELIVERED_FILE, 0)
         deadline = time.monotonic() + YIELD_S
         while is_in_use(directory) and time.monotonic() < deadline:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def deadline_words(until: float) -> str:

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
 CARD_TAKEN_BYTES = 1_000_000_000
-"""What the desktop and a learner's CUDA context are assumed to take of a card."""
+"""What the desktop and a learner's CUDA context are assumed to take of the VRAM."""
 
 
 class Admission(BaseModel):
@@ -37,7 +37,7 @@ class Admission(BaseModel):
 
 
 def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
-    """The cards are NVIDIA's from the RTX 30 series on."""
+    """The GPUs are NVIDIA's from the RTX 30 series on."""
     cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
     macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
     return [_admission(spec, *each, download_bytes) for each in (*cards, *macs)]

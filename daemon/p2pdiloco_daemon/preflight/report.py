@@ -185,7 +185,7 @@ class Report(BaseModel):
     images: ImageFacts | None = None
     code: CodeFacts | None = None
     step: StepFacts | None
-    """None if there was no room for the model. The merges are then those of gaming cards."""
+    """None if there was no room for the model. The merges are then those of gaming GPUs."""
     node: NodeNeeds
     machines: list[Admission] = []
     inner_steps: int

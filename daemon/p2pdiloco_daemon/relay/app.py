@@ -29,7 +29,7 @@ from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory, joined_run
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
-LOOK_S = 20.0
+POLL_S = 20.0
 """The interval at which the relay reads the DHT, and asks a member for the owner's orders."""
 
 UNREACHABLE = (
@@ -115,7 +115,7 @@ async def _watch_members(host: Host, discovery: Discovery, connected: list[str])
     """Keeps the list of `connected` members current."""
     said = (0, 0)
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         with suppress(OSError):  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
             found = {member.peer for member in await discovery.members()}
             connected[:] = sorted(found & (await host.connections()).keys())

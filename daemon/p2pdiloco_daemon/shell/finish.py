@@ -19,7 +19,7 @@ from p2pdiloco_daemon.storage.node_directory import export_command as export_com
 from p2pdiloco_daemon.storage.store import Store
 
 RETRY_S = 5.0
-LAST_LOOK_S = 2.0
+LAST_POLL_S = 2.0
 """The delay before leaving, in which an open status page can show the end."""
 ASK_S = 5.0
 """The period and the timeout of asking the first peer whether it follows the merges."""
@@ -37,7 +37,7 @@ async def leave_when_finished(
     take the run up again."""
     while True:
         await final_model_saved(shell)
-        await asyncio.sleep(LAST_LOOK_S)
+        await asyncio.sleep(LAST_POLL_S)
         is_undelivered = await _is_undelivered(shell)
         if shell.finished.is_set():
             break

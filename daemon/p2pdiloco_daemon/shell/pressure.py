@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
-LOOK_S = 0.25
+POLL_S = 0.25
 """Transfers and the worker thread are sampled at this interval."""
 LOOKS = 4
 """The pacer is updated after this many samples."""
@@ -200,7 +200,7 @@ async def measure_machine(
     while True:
         saving, in_work = False, 0
         for _ in range(LOOKS):
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             saving |= learner.saving or storage.disk.is_waiting
             in_work += rollouts.running + rollouts.waiting if rollouts else 0
             moved = _bodies(traffic)

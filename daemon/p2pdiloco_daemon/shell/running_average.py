@@ -22,7 +22,7 @@ from p2pdiloco_daemon.storage.average_files import (
 )
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
-LOOK_S = 1.0
+POLL_S = 1.0
 DUTY_CYCLE = 0.02
 """The share of the time that samples may take, so a large model is sampled less often."""
 DECAY_MIN = GROWTH**4
@@ -49,15 +49,15 @@ class RunningAverage:
             if label := await self._storage.disk.run(self._files.label, p):
                 self._labels[p] = label
         while True:
-            await self._pause(LOOK_S)
+            await self._pause(POLL_S)
             for p in fragments:
                 await self._pause(await self._sample_if_due(p) / DUTY_CYCLE)
 
     async def _pause(self, seconds: float) -> None:
         """Waits, and looks for an end meanwhile: a cool-down may be over before the pause is."""
         while seconds > 0:
-            await asyncio.sleep(min(seconds, LOOK_S))
-            seconds -= LOOK_S
+            await asyncio.sleep(min(seconds, POLL_S))
+            seconds -= POLL_S
             self._drop_if_decaying()
 
     def can_add(self, states: Sequence[FragmentState]) -> bool:

@@ -516,10 +516,7 @@ def _should_train(facts: Facts) -> bool:
 
 
 def _error_summary(reason: str) -> str:
-    """Shortens a child's error text.
-
-    Of a traceback, only the exception is kept.
-    """
+    """Shortens a child's error text. Of a traceback, only the exception is kept."""
     how, _, stderr = re.sub(r"the \w+ \w+ ended: ", "", reason, count=1).partition("; ")
     exceptions = [*re.finditer(r"(?:^|; )([\w.]*(?:Error|Exception)\b.*?)(?=; |$)", stderr)]
     said = stderr[exceptions[-1].start(1) :] if exceptions else stderr

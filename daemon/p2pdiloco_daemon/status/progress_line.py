@@ -15,7 +15,7 @@ from p2pdiloco_daemon.status.view import NodeState, Status
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import live_line
 
-LOOK_S = 1.0
+POLL_S = 1.0
 LOG_EVERY_S = 30.0
 """A day of these lines takes 300 kB."""
 LOG_NEWS_S = 5.0
@@ -60,7 +60,7 @@ async def show_progress(
     logged, logged_at, logged_activity = "", now(), None
     with live_line() as show:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             problems.look(status := read_status())
             line = line_of(status, own_loss())
             activity = [each.cause for each in status.findings], _is_at_work(status)
@@ -75,7 +75,7 @@ async def send_losses(read_status: Callable[[], Status]) -> None:
     sent, problems = "", ProblemLog()
     try:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             problems.look(status := read_status())
             if sent != (sent := json.dumps(_news_of(status))):
                 send_event("loss", sent)

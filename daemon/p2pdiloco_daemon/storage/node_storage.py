@@ -69,8 +69,7 @@ class Payload:
 
 
 class NodeStorage:
-    """A node's states, rounds and files. `worker` and `disk` have one thread each, and the caller
-    shuts them down."""
+    """A node's states and files. The caller owns `worker` and `disk`, of one thread each."""
 
     def __init__(
         self,
@@ -85,8 +84,7 @@ class NodeStorage:
     ) -> None:
         num = len(replica.fragments)
         self.me = PeerId("")
-        """The name under which records list our contributions. Until it is set, no error is
-        carried over."""
+        """Our name in merge records. Until it is set, there is no error feedback."""
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
@@ -109,7 +107,7 @@ class NodeStorage:
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         """Our newest contributions. Nobody else has to serve those of our own merges, and a
-        synchronizer that does not is named, even if only its disk is to blame."""
+        synchronizer that does not is flagged, even if only its disk is to blame."""
         self._leases = Leases(replica)
         self._newest_write: Future[None] | None = None
 
@@ -218,10 +216,8 @@ class NodeStorage:
     # ---------------------------------------------------------------- merges and states of others
 
     async def apply(self, record: Record, payload: Buffer) -> FragmentState:
-        """Applies a merge whose payload digest the caller has checked.
-
-        The result becomes current only if its digest is the record's; the caller compares them.
-        """
+        """Applies a merge whose payload digest the caller has checked. The result becomes current
+        only if its digest is the record's; the caller compares them."""
         state = await self.compute(self.replica.follow, record, payload)
         if state.digest == record.state_digest:
             self._hold(state, record, payload)
@@ -397,10 +393,8 @@ class NodeStorage:
         *,
         unvouched: bool = False,
     ) -> list[Chain | None]:
-        """Loads the saved states into the replica and returns their chains. Blocks.
-
-        `unvouched` accepts states without a record, for runs in which each node computes its own.
-        """
+        """Loads the saved states into the replica and returns their chains. Blocks. `unvouched`
+        accepts states without a record, for runs in which each node computes its own."""
         return [
             self._resume(p, run_id, digest, signer, unvouched)
             for p, digest in enumerate(genesis_digests)

@@ -32,10 +32,8 @@ def replay(
     replica: Replica,
     on_merge: Callable[[Record, Buffer], None],
 ) -> Chain:
-    """Replays the log into the replica, and returns the chain of its records.
-
-    Raises PeerError if the snapshot is not of this run. An invalid merge ends it with a warning.
-    """
+    """Replays the log into the replica, and returns the chain of its records. Raises PeerError if
+    the snapshot is not of this run. An invalid merge ends it with a warning."""
     chain = _chain_at(stored, run_id, genesis_digest, signer)
     replica.put(stored.state)
     try:

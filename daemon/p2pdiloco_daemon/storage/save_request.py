@@ -12,7 +12,7 @@ from p2pdiloco_daemon.storage.lock_probe import is_in_use
 
 SAVE_S = 120.0
 """The timeout of a request. A hard disk writes the states of 3 B parameters in this time."""
-LOOK_S = 0.2
+POLL_S = 0.2
 
 
 class SaveRequest:
@@ -41,7 +41,7 @@ class SaveRequest:
         while self.is_open and is_in_use(self._directory):
             if time.monotonic() > deadline:
                 return False
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return True
 
     def offer(self) -> None:

@@ -22,7 +22,7 @@ from p2pdiloco.strategies.quorum.state import QuorumState
 COPY_SHORT_S = 0.25
 """The upload time under which the synchronizer serves all itself, as no relay would be faster."""
 COPIES_AT_ONCE = 4
-"""Since the rules of 0.4, more copies than this must be shorter in proportion."""
+"""Above this many receivers, the threshold for a tree broadcast falls in proportion."""
 COPY_WAIT_MAX_S = 8.0
 """The longest wait between two announcements, in case an uplink was measured wrongly."""
 SPREAD_S = 3.0
@@ -33,7 +33,7 @@ synchronizer's link carries other bodies too."""
 @dataclass(slots=True)
 class _Announcement:
     record: Record
-    untold: list[PeerId]
+    pending_peers: list[PeerId]
     next_at: float
 
 
@@ -108,19 +108,19 @@ class Announcer:
         if is_small and not (is_ours or in_turns):
             return
         audience = node.membership.audience(node.now, node.rng)
-        untold = [peer for peer in audience if peer not in (source, record.synchronizer)]
+        pending = [peer for peer in audience if peer not in (source, record.synchronizer)]
         if not in_turns:
-            for peer in untold:
+            for peer in pending:
                 node.send(peer, Committed(record))
             return
         # The synchronizer begins with the fastest member, and the others at the opposite end.
-        untold = [peer for peer in untold if node.is_alive(peer)]
-        untold.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=not is_ours)
+        pending = [peer for peer in pending if node.is_alive(peer)]
+        pending.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=not is_ours)
         if node.config.features.tree_broadcast:
-            first = [peer for peer in self._children(record) if peer in untold]
-            untold = [peer for peer in untold if peer not in first] + first[::-1]
-        if untold:
-            self._under_way[record.fragment] = _Announcement(record, untold, node.now)
+            first = [peer for peer in self._children(record) if peer in pending]
+            pending = [peer for peer in pending if peer not in first] + first[::-1]
+        if pending:
+            self._under_way[record.fragment] = _Announcement(record, pending, node.now)
 
     def _short_copy_s(self) -> float:
         node = self.node
@@ -146,10 +146,10 @@ class Announcer:
     def poll(self) -> None:
         node = self.node
         for fragment, each in list(self._under_way.items()):
-            while each.untold and node.now >= each.next_at:
-                node.send(each.untold.pop(), Committed(each.record))
+            while each.pending_peers and node.now >= each.next_at:
+                node.send(each.pending_peers.pop(), Committed(each.record))
                 each.next_at = node.now + self._copy_s(each.record, node.me)
-            if not each.untold:
+            if not each.pending_peers:
                 del self._under_way[fragment]
 
     def _copy_s(self, record: Record, sender: PeerId) -> float:

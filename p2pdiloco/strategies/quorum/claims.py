@@ -30,7 +30,7 @@ Leads = dict[PeerId, Lead]
 """A cache by member, which its owner clears from time to time."""
 
 
-def believed(node: CoreState, ready: Heard, leads: Leads) -> Heard:
+def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
     """Returns the heartbeat of each member's fastest key, with the highest speeds bounded."""
     slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
     heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}

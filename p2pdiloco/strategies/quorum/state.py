@@ -114,7 +114,9 @@ class QuorumState(CoreState):
         self._leads.clear()
         if not self.config.adaptive:
             return
-        heard = [heartbeat for _, heartbeat in self.believed(self.membership.ready(self.now))]
+        heard = [
+            heartbeat for _, heartbeat in self.with_capped_speeds(self.membership.ready(self.now))
+        ]
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         measured = adaptive.Measurements(
             steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
@@ -129,8 +131,12 @@ class QuorumState(CoreState):
         elif measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
 
-    def believed(self, ready: Heard) -> Heard:
-        return claims.believed(self, ready, self._leads) if self.has_several_invites else ready
+    def with_capped_speeds(self, ready: Heard) -> Heard:
+        return (
+            claims.with_capped_speeds(self, ready, self._leads)
+            if self.has_several_invites
+            else ready
+        )
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """Returns the swarm's size and the run's length. An endless run counts as half done."""
@@ -396,7 +402,7 @@ class QuorumState(CoreState):
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
         if deferral := self.deferrals.get(register.index):
             return deferral.is_due and deferral.parent == self.heads[register.index].digest
-        keys, ready = ready, self.believed(ready)
+        keys, ready = ready, self.with_capped_speeds(ready)
         if self._is_due_for_end(register, ready):
             return True
         if self.plan and not (self.config.keeps_appointments or self.config.rolls_out):

@@ -237,7 +237,7 @@ class Synchronizer:
         members = [m.peer for m in known if m.ready and not m.left and node.may_contribute(m.peer)]
         reliable = {
             m.peer: m.uplink_mb_s
-            for m, h in node.believed(node.membership.ready(node.now))
+            for m, h in node.with_capped_speeds(node.membership.ready(node.now))
             if h.heads[round_id.fragment].version == round_id.version - 1
             and node.is_eligible(m.peer)
         }

@@ -73,7 +73,7 @@ Play = Callable[[Scene], None]
 @pytest.fixture
 def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
     machine = Machine(tmp_path)
-    for name in ("BEAT_S", "LOOK_S", "RETURN_S"):
+    for name in ("BEAT_S", "POLL_S", "RETURN_S"):
         monkeypatch.setattr(own_learner, name, 0.01)
     monkeypatch.setattr(lending, "BEAT_S", 0.01)
     monkeypatch.setattr(scoring, "examine", machine.child)

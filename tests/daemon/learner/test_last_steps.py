@@ -9,7 +9,7 @@ from p2pdiloco.protocol.events import LoopEnded
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
-from p2pdiloco_daemon.learner.attached import LOOK_S
+from p2pdiloco_daemon.learner.attached import POLL_S
 
 MERGING = ["scaled", "adaptive", "fixed"]
 
@@ -37,7 +37,7 @@ def end(world: World, *scripts: Machine) -> list[bool]:
     advice = {machine.name: ScriptAdvice(machine.node.state) for machine in scripts}
     began, verdicts = world.now, dict[str, bool]()
     while staying := [machine for machine in scripts if machine.name not in verdicts]:
-        world.run(world.now + LOOK_S)
+        world.run(world.now + POLL_S)
         for machine in staying:
             linger = advice[machine.name].linger()
             if world.now >= began + linger.timeout_s:

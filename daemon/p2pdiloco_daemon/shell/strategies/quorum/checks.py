@@ -11,7 +11,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 
 DEADLINE_S = 600.0
 """The longest wait for a whole model. The score has a deadline of its own."""
-LOOK_S = 0.05
+POLL_S = 0.05
 
 
 class Checks:
@@ -55,8 +55,8 @@ class Checks:
 
     async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
-        for _ in range(round(DEADLINE_S / LOOK_S)):
+        for _ in range(round(DEADLINE_S / POLL_S)):
             if model := checkpoint_of(self._storage.replica, self._shell.node.state.registers):
                 return model
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         raise P2PDilocoError(f"the model was not ready in {DEADLINE_S:.0f} s")
