@@ -1,7 +1,4 @@
-"""Reads rows from CSV and TSV as spreadsheets save them.
-
-Every cell stays a string.
-"""
+"""Reads rows from CSV and TSV as spreadsheets save them. Every cell stays a string."""
 
 import csv
 import io

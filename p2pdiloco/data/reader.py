@@ -1,7 +1,4 @@
-"""Reads a spec's data as documents and conversations.
-
-docs/reference/data.md lists the formats.
-"""
+"""Reads a spec's data as documents and conversations. docs/reference/data.md lists the formats."""
 
 import io
 import os

@@ -41,10 +41,7 @@ _MESSAGES = ("messages", "conversations", "conversation", "contents")
 PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
 COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
 _CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
-_REJECTED = (
-    *(name.replace("chosen", "rejected") for name in _CHOSEN[:-1]),
-    "non_preferred_output",
-)
+_REJECTED = (*(name.replace("chosen", "rejected") for name in _CHOSEN[:-1]), "non_preferred_output")
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
 )

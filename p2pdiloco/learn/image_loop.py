@@ -1,7 +1,4 @@
-"""Inner steps and scores of an image classifier.
-
-Each image counts as one token.
-"""
+"""Inner steps and scores of an image classifier. Each image counts as one token."""
 
 from collections.abc import Sequence
 from typing import Protocol

@@ -134,9 +134,5 @@ def _gathered(local: Tensor, like: Tensor) -> Tensor:
     assert isinstance(like, DTensor)
     local = local.to(like.device)
     return DTensor.from_local(
-        local,
-        like.device_mesh,
-        like.placements,
-        shape=like.shape,
-        stride=like.stride(),
+        local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
     ).full_tensor()

@@ -10,9 +10,7 @@ import numpy as np
 from p2pdiloco.errors import P2PDilocoError, PayloadError
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Buffer, pieces
-from p2pdiloco.optim.vector_pieces import (
-    check_finite,
-)
+from p2pdiloco.optim.vector_pieces import check_finite
 
 NO_MOMENTUM: Vector = np.empty(0, np.float32)
 

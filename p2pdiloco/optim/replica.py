@@ -38,13 +38,7 @@ from p2pdiloco.optim.outer import OuterStep, outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
-from p2pdiloco.optim.vector_pieces import (
-    candidates,
-    check_finite,
-    descended,
-    differences,
-    measured,
-)
+from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences, measured
 from p2pdiloco.pacing import scaling
 from p2pdiloco.pacing.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.lineage import Contributor, Record
@@ -190,10 +184,8 @@ class Replica:
     def encode_outer_gradient(
         self, fragment: int, base_version: int, local: Vector, density: float | None = None
     ) -> bytes:
-        """Returns anchor - local, clipped and encoded; `local` started from `base_version`.
-
-        Raises like `_base`, and PayloadError if the result is not finite or is a disallowed zero.
-        """
+        """Returns anchor - local, clipped and encoded; `local` started from `base_version`. Raises
+        like `_base`, and PayloadError if the result is not finite or is a disallowed zero."""
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         length = norm_of_parts(differences(base.anchor, local))

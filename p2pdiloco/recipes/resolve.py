@@ -26,9 +26,7 @@ _ONLY_WITH = {
 
 def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Fills in what the draft leaves out. If its run has `started`, the values are the run's.
-
-    Raises UserError if the draft's keys cannot be made to fit its recipe.
-    """
+    Raises UserError if the draft's keys cannot be made to fit its recipe."""
     if draft.defaults is None:
         return legacy.with_defaults(draft, started)
     if draft.defaults == "0.2":

@@ -1,7 +1,4 @@
-"""`attach`: makes a training script's loop a learner of a run.
-
-See docs/how-to/attach.md.
-"""
+"""`attach`: makes a training script's loop a learner of a run. See docs/how-to/attach.md."""
 
 import atexit
 import math

@@ -31,10 +31,7 @@ from p2pdiloco_daemon.doctor.target import Target, read_target
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.storage.directories import (
-    data_directory,
-    directory_path,
-)
+from p2pdiloco_daemon.storage.directories import data_directory, directory_path
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible

@@ -11,7 +11,7 @@ from typing import Any
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.cli.local_runs import LocalPeer, LocalRun, Need
+from p2pdiloco_daemon.cli.local_runs import DAMAGE, LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import load_record
@@ -21,8 +21,6 @@ from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replay import saved_heads
-
-_DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +138,7 @@ def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
 def _may_have_missed_the_end(peer: LocalPeer, run: LocalRun) -> bool:
     """Whether this is the owner's node, and none of its partners has confirmed its model."""
     if peer.is_node and run.peer(Need.FIRST_PEER):
-        with suppress(*_DAMAGE):
+        with suppress(*DAMAGE):
             core = _saved_core(peer.directory)
             return "partners" in core and "confirmed" not in core
     return False
@@ -167,12 +165,12 @@ def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
 
 
 def _saved_core(directory: Path) -> Any:
-    """Reads what `Node.save` gave last. Raises one of `_DAMAGE`."""
+    """Reads what `Node.save` gave last. Raises one of `DAMAGE`."""
     return json.loads((directory / NODE_FILE).read_bytes())["core"]
 
 
 def _tallied(directory: Path) -> int:
     """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
-    with suppress(*_DAMAGE):
+    with suppress(*DAMAGE):
         return sum(int(count) for _, count in _saved_core(directory)["tally"])
     return 0

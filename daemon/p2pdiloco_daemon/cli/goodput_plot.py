@@ -83,9 +83,7 @@ def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:
     axes.set_yticks(range(0, 101, 20), [f"{share} %" for share in range(0, 101, 20)])
     axes.set_xlabel("chips")
     axes.set_title(
-        "Goodput under failures: lines simulated, circles as published",
-        loc="left",
-        fontsize=11,
+        "Goodput under failures: lines simulated, circles as published", loc="left", fontsize=11
     )
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)

@@ -26,7 +26,7 @@ ID_DIGITS = 8
 OTHERS_NAMED = 5
 """More would bury the command's own output. A `--run` that matches nothing lists all."""
 
-_DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.UnpackException)
+DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.UnpackException)
 
 
 class Need(Enum):
@@ -70,11 +70,11 @@ class LocalPeer:
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
         run_id = name = ""
-        with suppress(*_DAMAGE):
+        with suppress(*DAMAGE):
             signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
             spec = signed["spec"]
             run_id, name = id_of_run(spec, signed["owner"]), str(json.loads(spec)["name"])
-        with suppress(*_DAMAGE):
+        with suppress(*DAMAGE):
             run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
         return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)
 

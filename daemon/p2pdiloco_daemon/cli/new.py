@@ -15,13 +15,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, for_task, new_model
 from p2pdiloco.registry import DATA_TASKS
-from p2pdiloco.spec import (
-    VISION_PRESETS,
-    AdapterSpec,
-    EndSpec,
-    Preset,
-    RunSpec,
-)
+from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, Preset, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_bootstrap.membership.identity import Identity

@@ -125,10 +125,8 @@ def read_status(port: int) -> JsonObject:
 def send_request(
     arguments: argparse.Namespace, action: str, fields: Mapping[str, object]
 ) -> tuple[Target, Control]:
-    """Posts the request to the node, or stores it for the next start if the node is stopped.
-
-    Raises UserError for a refusal, and StoreError if the request cannot be stored.
-    """
+    """Posts the request to the node, or stores it for the next start if the node is stopped. Raises
+    UserError for a refusal, and StoreError if the request cannot be stored."""
     target, deadline = find_target(arguments), time.monotonic() + NOTE_S
     while target.port is None:
         # imported late: a running node needs none of pydantic and the storage

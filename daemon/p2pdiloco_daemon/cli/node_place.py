@@ -37,10 +37,8 @@ def place_for_member(invite: Invite) -> Path:
 
 
 def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
-    """Returns the directory of `train`'s node, which no `join INVITE` takes from now on.
-
-    `friends` are the keys of other people's invites. Raises StoreError.
-    """
+    """Returns the directory of `train`'s node, which no `join INVITE` takes from now on. `friends`
+    are the keys of other people's invites. Raises StoreError."""
     if reserved := owners_node(run_id):
         return reserved
     directory = next(path for path in node_directories(run_id) if _invite_in(path) not in friends)

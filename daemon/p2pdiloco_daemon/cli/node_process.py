@@ -53,11 +53,7 @@ from p2pdiloco_daemon.node.delivery_lease import (
 from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, take_over
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
-from p2pdiloco_daemon.storage.directories import (
-    STATUS_PORT,
-    is_owners,
-    remember_last_node,
-)
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, is_owners, remember_last_node
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered

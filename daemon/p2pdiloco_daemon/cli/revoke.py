@@ -30,9 +30,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "they can return with another. `p2pdiloco members` lists both.",
     )
     parser.add_argument(
-        "target",
-        metavar="MEMBER|INVITE",
-        help="a member's id, or an invite's name, id or text",
+        "target", metavar="MEMBER|INVITE", help="a member's id, or an invite's name, id or text"
     )
     parser.add_argument(
         "--keep-members",

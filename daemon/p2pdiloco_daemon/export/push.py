@@ -1,7 +1,4 @@
-"""Uploads an export to the Hugging Face hub.
-
-All calls block.
-"""
+"""Uploads an export to the Hugging Face hub. All calls block."""
 
 import shlex
 from collections.abc import Iterator

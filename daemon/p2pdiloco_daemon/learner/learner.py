@@ -246,16 +246,14 @@ class Learner(Supervisor[Command, Message]):
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
         """Has the learner resume from base + share * local at its next boundary after a step;
-        answered by `RoundLeft`, unless it dies. False if it is not running.
-        """
+        answered by `RoundLeft`, unless it dies. False if it is not running."""
         return self._enqueue(
             EndRound(fragment, version, self._serials[fragment] + 1, share), Weights(base)
         )
 
     def blend(self, fragment: int, version: int, change: Vector) -> bool:
         """Has the learner add `change` to what it has made of `version`; answered by `Blended`,
-        unless it dies or receives the fragment anew. False if it is not running.
-        """
+        unless it dies or receives the fragment anew. False if it is not running."""
         return self._enqueue(Blend(fragment, version), Weights(change))
 
     def _enqueue(
@@ -326,8 +324,7 @@ class Learner(Supervisor[Command, Message]):
         own, and a paused learner answers too. Raises P2PDilocoError."""
         if not self.is_up:
             raise P2PDilocoError("the learner is not running")
-        # The watchdog ends a learner that gives no answer.
-        scored = await self._transfers.lend(anchors, wants_answers)
+        scored = await self._transfers.lend(anchors, wants_answers)  # the watchdog bounds this
         if not (scored and scored.was_scored):
             lack = "gave no answers" if wants_answers else "gave no score"
             raise P2PDilocoError(f"the learner {lack if scored else 'died'}")

@@ -1,7 +1,4 @@
-"""The socket on which a node accepts scripts, one at a time.
-
-It is open from the node's start.
-"""
+"""The socket on which a node accepts scripts, one at a time. It is open from the node's start."""
 
 import asyncio
 import select
@@ -14,13 +11,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_daemon.learner.handshake import (
-    SOCKET_NAME,
-    SOCKET_OWNER,
-    Refused,
-    Waiting,
-    Welcome,
-)
+from p2pdiloco_daemon.learner.handshake import SOCKET_NAME, SOCKET_OWNER, Refused, Waiting, Welcome
 from p2pdiloco_daemon.system.processes.channel import pack
 
 POLL_S = 0.2

@@ -206,8 +206,7 @@ class Network:
 
     async def keep(self) -> None:
         """Runs until the network is closed. NetworkError when p2pd does not stay or did not come
-        up, UserError where a person has to mend something before it can.
-        """
+        up, UserError where a person has to mend something before it can."""
         deaths, loop = Deaths(), asyncio.get_running_loop()
         while not self._is_closing:
             started = loop.time()
@@ -281,8 +280,7 @@ async def running_network(
     is_traffic_limited: bool = False,
 ) -> AsyncIterator[Network]:
     """A network that is up. If it ends for good, `on_end` is called, and the reason is raised when
-    the context is left. The limits hold from the first byte on.
-    """
+    the context is left. The limits hold from the first byte on."""
     network = Network(options, traffic)
     if upload_cap is not None:
         network.cap_upload(upload_cap)

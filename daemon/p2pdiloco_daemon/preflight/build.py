@@ -261,9 +261,8 @@ def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> 
     tokenizer, folder = inputs.tokenizer, checkpoint_folder(str(inputs.model.checkpoint))
     if untrained := untrained_tokens(model, folder, tokens, tokenizer.added_tokens_decoder):
         ends = end_of_turn_ids(tokenizer)
-        names = [
-            f"{'the end token ' if t in ends else ''}{tokenizer.decode([t])!r}" for t in untrained
-        ]
+        quoted = {t: repr(tokenizer.decode([t])) for t in untrained}
+        names = [f"the end token {quoted[t]}" if t in ends else quoted[t] for t in untrained]
         yield (
             f"the model has never learnt {', '.join(names[:8])}{', ...' if names[8:] else ''}, and "
             "with a frozen head it can hardly learn to write that; set adapter.targets = "

@@ -347,9 +347,8 @@ def _method_lines(method: Method) -> list[str]:
     if method.autoscales:
         lines.append("batch, learning rates and outer step follow the size of the swarm")
     elif method.keep_in_flight and not mixing:
-        lines.append(
-            f"learners keep {100 * method.keep_in_flight:.0f} % of the work done in flight"
-        )
+        percent = 100 * method.keep_in_flight
+        lines.append(f"learners keep {percent:.0f} % of the work done in flight")
     return lines
 
 
@@ -443,12 +442,10 @@ def _image_lines(data: DataFacts, images: ImageFacts) -> list[str]:
 
 
 def _text_lines(data: DataFacts) -> list[str]:
+    examples = f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out"
     lines = [
         *data.files.lines(),
-        (
-            f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out; "
-            f"{data.num_tokens:,} tokens, loss on {data.num_targets:,}"
-        ),
+        f"{examples}; {data.num_tokens:,} tokens, loss on {data.num_targets:,}",
         *_held_out_lines(data),
         f"first example: {_quoted(data.sample)}",
     ]
@@ -484,13 +481,11 @@ def _prompt_lines(code: CodeFacts) -> list[str]:
 
 
 def _code_lines(code: CodeFacts) -> list[str]:
+    span = f"from {code.reward_min:.3g} to {code.reward_max:.3g}"
     tools = f"; {plural(count, 'tool')}" if (count := len(code.contents.tools)) else ""
     return [
         f"{shown(code.name)}: rewards from {shown(', '.join(code.contents.rewards))}{tools}",
-        (
-            f"{code.num_answers} made-up answers got rewards from {code.reward_min:.3g} to "
-            f"{code.reward_max:.3g}, the same in a second process"
-        ),
+        f"{code.num_answers} made-up answers got rewards {span}, the same in a second process",
         f"SHA-256 {code.digest}",
     ]
 

@@ -46,8 +46,7 @@ Load = Annotated[float, Field(ge=0, le=1e6, allow_inf_nan=False)]
 
 class ServedAnswer(NamedTuple):
     """A request that was answered `seconds_ago`; `load` was what was asked of the server when it
-    came, best in requests per second over some seconds.
-    """
+    came, best in requests per second over some seconds."""
 
     seconds_ago: Duration
     latency_s: Duration
@@ -57,8 +56,7 @@ class ServedAnswer(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class ServedReport:
     """The report that a server on this machine posts about once a second: its latency target, the
-    load now, and the answers since its last report.
-    """
+    load now, and the answers since its last report."""
 
     target_s: Duration
     load: Load

@@ -23,12 +23,7 @@ from aiohttp.typedefs import Handler
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.status import figures, metrics
-from p2pdiloco_daemon.status.api_routes import (
-    API_PREFIX,
-    NO_WORKER,
-    add_api,
-    api_error,
-)
+from p2pdiloco_daemon.status.api_routes import API_PREFIX, NO_WORKER, add_api, api_error
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.system.waiting import is_set_within

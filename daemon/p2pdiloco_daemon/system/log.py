@@ -35,8 +35,7 @@ def configure_logging() -> None:
 
 def drop_malformed_requests(record: logging.LogRecord) -> bool:
     """Drops the record of a request that is no HTTP, cannot be decoded, or whose sender went
-    before all of it had come: whoever can send it could fill the log with tracebacks.
-    """
+    before all of it had come: whoever can send it could fill the log with tracebacks."""
     error = record.exc_info[1] if record.exc_info else None
     strange = (HttpProcessingError, web.RequestPayloadError, ConnectionResetError)
     return not isinstance(error, strange)

@@ -38,10 +38,8 @@ def time_with_sleep() -> float:
 
 
 class LagMonitor:
-    """Measures while `run` runs; the percentiles are over the last minute.
-
-    `on_sleep` is told for how many seconds the node was asleep, once it is awake again.
-    """
+    """Measures while `run` runs; the percentiles are over the last minute. `on_sleep` is told for
+    how many seconds the node was asleep, once it is awake again."""
 
     def __init__(
         self,

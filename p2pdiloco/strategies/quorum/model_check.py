@@ -56,10 +56,8 @@ class Stage(enum.Enum):
 
 
 class ModelCheck:
-    """Validates unwitnessed merges by the held-out loss, and reverts them if it rises.
-
-    `revert` undoes a fragment's merges from a version on. `ask` asks a donor for its records.
-    """
+    """Validates unwitnessed merges by the held-out loss, and reverts them if it rises. `revert`
+    undoes a fragment's merges from a version on. `ask` asks a donor for its records."""
 
     def __init__(
         self,

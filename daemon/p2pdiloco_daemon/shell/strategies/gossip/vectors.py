@@ -21,10 +21,7 @@ from p2pdiloco.compress.difference import Sent, decode_difference
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PeerError
 from p2pdiloco.optim.merge import MergeRule, Vector
-from p2pdiloco.optim.mixing import (
-    Exchanged,
-    Part,
-)
+from p2pdiloco.optim.mixing import Exchanged, Part
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import StaleBaseError
 from p2pdiloco.protocol import events
