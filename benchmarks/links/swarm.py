@@ -185,12 +185,13 @@ def run_swarm(
     first: Host,
     directory: Path,
     script: Callable[[Swarm], Coroutine[None, None, JsonObject]],
+    launcher: Forked = RECORDED,
 ) -> tuple[Swarm, JsonObject]:
     """Starts the first peer and runs the script. Returns the ended swarm and the result."""
     torch.set_num_threads(1)
     _sign(draft, directory)
     Probe(directory=directory, name="first", step_s=0.0).export()  # it holds states, too
-    with processes.Swarm(directory, spec=None, machine=first, launcher=RECORDED) as daemons:
+    with processes.Swarm(directory, spec=None, machine=first, launcher=launcher) as daemons:
         swarm = Swarm(daemons)
         result = asyncio.run(script(swarm))
         daemons.leave()

@@ -1,4 +1,4 @@
-"""Compares policies with matched random and with the oracle, paired by seed or by span of time."""
+"""Compares policies with matched random and with any oracle, paired by seed or by round."""
 
 import random
 from collections.abc import Mapping, Sequence
@@ -33,19 +33,23 @@ def comparison(late: Mapping[str, Sequence[float]], merges: Mapping[str, Sequenc
     """`late` has each policy's percentage of late answers, for the same loads in the same order."""
     if len(late["random"]) < PAIRS_MIN:
         return f"Loads with all arms: {len(late['random'])}. A comparison needs {PAIRS_MIN}."
-    rows = []
-    for name, each in late.items():
-        share = share_of_oracle(each, late["random"], late["oracle"])
-        rows.append(
-            [
-                name,
-                f"{fmean(merges[name]):.1f}",
-                f"{fmean(each):.2f}",
-                "{:.2f} ({:.2f} to {:.2f})".format(*saved(each, late["random"])),
-                "{:.0%} ({:.0%} to {:.0%})".format(*share) if share else "the oracle gains nothing",
-            ]
-        )
-    columns = ["policy", "merges", "late, %", "points below random", "share of the oracle's gain"]
+    columns = ["policy", "merges", "late, %", "points below random"]
+    rows = [
+        [
+            name,
+            f"{fmean(merges[name]):.1f}",
+            f"{fmean(each):.2f}",
+            "{:.2f} ({:.2f} to {:.2f})".format(*saved(each, late["random"])),
+        ]
+        for name, each in late.items()
+    ]
+    if "oracle" in late:
+        columns.append("share of the oracle's gain")
+        for row, each in zip(rows, late.values(), strict=True):
+            share = share_of_oracle(each, late["random"], late["oracle"])
+            row.append(
+                "{:.0%} ({:.0%} to {:.0%})".format(*share) if share else "the oracle gains nothing"
+            )
     return table(columns, rows)
 
 

@@ -1,8 +1,8 @@
-"""The loads and windows of the pacing benchmarks, and the oracles that know a load in advance."""
+"""The loads and windows of the pacing benchmarks, and the oracle that knows a load in advance."""
 
 import random
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf, pi, sin
 
@@ -12,6 +12,8 @@ STEPS_PER_PERIOD = 80
 SLACK_STEPS = 60
 QUIET_RATE, BURST_RATE = 1.5, 6.0
 """Requests per second."""
+TAIL_S = 3.0
+"""Half of the shortest pause between bursts."""
 KINDS = ("bursty", "wave", "periodic", "memoryless")
 
 
@@ -38,6 +40,15 @@ class Schedule:
             bursts.append((at, end))
             at = end
         return cls(kind, seed, length_s, tuple(bursts))
+
+    @classmethod
+    def of_bursts(cls, seed: int, num_bursts: int) -> "Schedule":
+        """A piece of `bursty` that begins and ends inside a pause. Pieces join to that load."""
+        rng, at, bursts = random.Random(seed), -TAIL_S, []
+        for _ in range(num_bursts):
+            quiet_s, burst_s = _spells("bursty", rng)
+            bursts.append((at + quiet_s, at := at + quiet_s + burst_s))
+        return cls("bursty", seed, at + TAIL_S, tuple(bursts))
 
     def rate(self, t: float) -> float:
         if self.kind == "wave":
@@ -80,22 +91,3 @@ class Oracle:
     def _requests_met(self, start: float) -> float:
         """Includes those in progress at the start, and those that queue behind the last."""
         return self.schedule.requests_between(start - 0.3, start + self.duration_s() + 0.7)
-
-
-class InformedOracle(Oracle):
-    """Weighs the seconds of a sync by an estimate of how much each disturbs."""
-
-    def __init__(
-        self,
-        schedule: Schedule,
-        elapsed_s: Callable[[], float],
-        weights: Callable[[], Sequence[float]],
-    ) -> None:
-        super().__init__(schedule, elapsed_s, lambda: len(weights()))
-        self._weights = weights
-
-    def _requests_met(self, start: float) -> float:
-        return sum(
-            weight * self.schedule.requests_between(start + second, start + second + 1)
-            for second, weight in enumerate(self._weights())
-        )

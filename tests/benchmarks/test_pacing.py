@@ -1,18 +1,18 @@
-"""The replay of the pacing benchmarks on made-up traces, and their statistics."""
+"""The replay of the pacing benchmarks on made-up traces, the live one's arms, and statistics."""
 
-import time
-from pathlib import Path
+from collections import Counter
+from itertools import pairwise
 
 import pytest
 
-from benchmarks.links.probe import Probe
-from benchmarks.pacing.arms import SERVER, OraclePacer
+from benchmarks.pacing.arms import ARMS, Block, InterleavedPacer, blocks_of
 from benchmarks.pacing.comparison import share_of_oracle
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
-from benchmarks.pacing.serving import late_percent
+from benchmarks.pacing.serving import report, summary
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace
-from p2pdiloco.pacing.policies import Moment
+from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.policies import Moment, Pressure
 
 TRACE = Trace(quiet=[(0.13, 0.02)], syncing=[(0.2, 0.1)], sync_s=[3.2], step_s=0.25)
 
@@ -46,24 +46,57 @@ def test_calibrated_beats_the_gate_where_the_load_has_a_rhythm() -> None:
     assert calibrated < gate
 
 
-def test_the_spans_of_a_live_run_average_to_its_share_of_late_answers() -> None:
-    run = {"asked_at": [10.0, 11.0, 12.0, 130.0], "token_s": [0.1, 0.3, None, 0.1]}
-    assert late_percent(run, [10.0, 130.0], usual_s=0.1) == [100, 0]
+def test_the_arms_of_a_round_share_their_load_and_take_each_place_equally_often() -> None:
+    blocks = blocks_of(seed=1, num_rounds=6, num_bursts=3, warm_up_bursts=2)
+    rounds = [blocks[first : first + len(ARMS)] for first in range(1, len(blocks), len(ARMS))]
+    assert all(len({block.load for block in each}) == 1 for each in rounds)
+    places = Counter((block.arm, place) for each in rounds for place, block in enumerate(each))
+    assert list(places.values()) == [2] * 9
+    bursts = [(b.start + on, b.start + off) for b in blocks for on, off in b.load.bursts]
+    assert all(6 <= after[0] - before[1] <= 18 for before, after in pairwise(bursts))
 
 
-def test_a_span_in_which_the_whole_machine_is_slower_has_no_more_late_answers() -> None:
-    run = {"asked_at": [0, 1, 2, 10, 11, 12], "token_s": [1, 1, 3, 5, 5, 15]}
-    first, second = late_percent(run, [0, 10])
-    assert first == second > 0
+def test_matched_random_repeats_the_delays_of_calibrated_whatever_the_load() -> None:
+    blocks, now = blocks_of(1, 1, 1, 1), 0.0
+    pacer = InterleavedPacer(blocks, lambda: now, lambda _: None)
+
+    def merges_at(version: int, calm_from: int) -> int:
+        moments = (
+            Moment(
+                fragment=0,
+                version=version,
+                steps=steps,
+                tokens=0,
+                opens=8,
+                closes=16,
+                step_s=0.25,
+                pressure=Pressure(serving=float(steps < calm_from)),
+            )
+            for steps in range(8, 17)
+        )
+        return next(moment.steps for moment in moments if not pacer.asks_for_time(moment))
+
+    assert merges_at(1, calm_from=11) == 11
+    starts = {block.arm: block.start for block in blocks}
+    now = starts["pressure gate"]
+    assert merges_at(2, calm_from=14) == 14
+    now = starts["random"]
+    assert {merges_at(version, calm_from=version) for version in range(3, 20)} == {11}
 
 
-def test_the_live_oracle_makes_no_plan_before_its_window_opens(tmp_path: Path) -> None:
-    (tmp_path / "start").write_text(str(time.monotonic()))
-    idle = Schedule("bursty", seed=0, length_s=100.0)
-    pacer = OraclePacer(idle, Probe(directory=tmp_path, name=SERVER, step_s=0.25))
-    assert pacer.asks_for_time(
-        Moment(fragment=0, version=1, steps=0, tokens=0, opens=8, closes=16, step_s=0.25)
-    )
-    assert not pacer.asks_for_time(
-        Moment(fragment=0, version=1, steps=8, tokens=0, opens=8, closes=16, step_s=0.25)
-    )
+def test_the_target_stays_as_it_is_when_the_warm_up_ends() -> None:
+    blocks, now, told = blocks_of(1, 1, 1, 1), 0.0, list[float]()
+    pacer = InterleavedPacer(blocks, lambda: now, told.append)
+    pacer.measured(Pressure(), Served(0.1, load=1, rate=1))
+    now = blocks[1].start
+    for target_s in (0.2, 0.3):
+        pacer.measured(Pressure(), Served(target_s, load=1, rate=1))
+    assert told == [0.2] and pacer.served and pacer.served.target_s == 0.2
+
+
+def test_a_live_report_counts_failures_as_late_and_leaves_out_an_unfinished_round() -> None:
+    load = Schedule("bursty", seed=0, length_s=10.0)
+    answers = {arm: [0.1, 0.1, 0.3, 0.1 if arm == "calibrated" else None] for arm in ARMS}
+    one_round = [summary(Block(arm, 10.0, load), answers[arm], 0.2, [5.0, 15.0]) for arm in ARMS]
+    told = report({"note": "", "target_s": 0.2, "blocks": 5 * one_round + one_round[:1]})
+    assert "| calibrated | 1.0 | 25.00 | 25.00 (25.00 to 25.00) |" in told
