@@ -84,6 +84,41 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     assert ours.read_bytes() == hers.read_bytes()
 
 
+def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDaemon:
+    """Starts a LoRA run of two, and checks that the owner's answers follow its adapter."""
+    words = command(folder, "--rollouts", "--wait-for", "2", "--epochs", "1000", *more)
+    owner = started(stack, folder, "owner", words)
+    stack.callback(NodeProcess(folder / "anna", owner.line_starting(PREFIX)).end)
+    old = answer_beyond(owner, 0)
+    assert answer_beyond(owner, old["policy_versions"][0])["logprobs"] != old["logprobs"]
+    return owner
+
+
+@pytest.mark.exhaustive
+def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_path: Path) -> None:
+    paced = ("--set", "sync.pacing=calibrated", "--set", "sync.slack_steps=3")
+    with ExitStack() as stack:
+        owner = serving_with_a_friend(stack, tmp_path, *paced, "--pacing-target", "0.125")
+        node_page = re.findall(r"node: the status page is at (\S+)/\n", owner.words())[0]
+
+        def judged() -> JsonObject | None:
+            answer_beyond(owner, 0)
+            pacing: JsonObject = json.loads(owner.ask(f"{node_page}/api/status"))["pacing"]
+            return pacing if pacing["answers_total"] else None
+
+        pacing = wait_until("an answer that met no merge", judged)
+    assert (pacing["policy"], pacing["target_s"]) == ("calibrated", 0.125)
+    assert pacing["per_token"] and "Traceback" not in owner.words()
+
+
+@pytest.mark.exhaustive
+def test_train_serves_an_adapter_that_is_mixed_by_gossip(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        owner = serving_with_a_friend(stack, tmp_path, "--strategy", "gossip")
+    assert 'strategy = "gossip"' in (tmp_path / "sums.toml").read_text()
+    assert "Traceback" not in owner.words()
+
+
 def answer_beyond(owner: PagedDaemon, version: int) -> JsonObject:
     """Waits until the page shows a later version, and returns one seeded token."""
     owner.until(
