@@ -9,6 +9,7 @@ from benchmarks.pacing.arms import ARMS, Block, InterleavedPacer, blocks_of
 from benchmarks.pacing.comparison import share_of_oracle
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
+from benchmarks.pacing.served_age import Answer, Look, age_s
 from benchmarks.pacing.serving import report, summary
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace
 from p2pdiloco.pacing.pacer import Served
@@ -100,3 +101,8 @@ def test_a_live_report_counts_failures_as_late_and_leaves_out_an_unfinished_roun
     one_round = [summary(Block(arm, 10.0, load), answers[arm], 0.2, [5.0, 15.0]) for arm in ARMS]
     told = report({"note": "", "target_s": 0.2, "blocks": 5 * one_round + one_round[:1]})
     assert "| calibrated | 1.0 | 25.00 | 25.00 (25.00 to 25.00) |" in told
+
+
+def test_an_answer_is_as_old_as_the_oldest_merge_that_it_lacks() -> None:
+    looks = [Look(at, merges, 4.0) for at, merges in enumerate([0, 1, 1, 2, 3, 3, 3])]
+    assert [age_s(Answer(5.5, version, 0.1), looks) for version in range(4)] == [5.5, 3.5, 2.5, 0]
