@@ -4,6 +4,7 @@
 
 The policies and their calibration are the product's, and start from nothing. The server is a model:
 one queue, whose answers take 2.5 times as long during a merge. No latency here was measured.
+The rounds are fixed, so that all policies merge equally often.
 """
 
 import argparse

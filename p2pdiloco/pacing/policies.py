@@ -264,7 +264,7 @@ class Calibrated:
 
 @dataclass
 class RandomMoment:
-    """Syncs at a step of the window that is drawn uniformly: the count-matched baseline."""
+    """Syncs at a step of the window that is drawn uniformly: the baseline that ignores load."""
 
     rng: random.Random
     _drawn: dict[int, tuple[int, int]] = field(default_factory=dict)

@@ -6,9 +6,9 @@ rounds are staggered, fragment p at step (p + 1) H / P, and a launch floor keeps
 afterwards (Decoupled DiLoCo 1.2 and 1.4, where t_p spreads fragments over the period).
 
 Where the run leaves slack, a round may be put off by so many steps (`policies.py` says when it is).
-Merges then keep appointments, H steps apart: how late the last one came, its *offset*, shortens the
-next period. So a period has between H - slack and H + slack steps, and H on average, whatever the
-policy; and since the offset follows from the records of the lineage, all nodes see one window.
+Fixed rounds then keep appointments, H steps apart: the last merge's *offset* from its own shortens
+the next period. So a period has between H - slack and H + slack steps, and H on average, whatever
+the policy; and since the offset follows from the lineage's records, all nodes see one window.
 """
 
 from collections.abc import Sequence
