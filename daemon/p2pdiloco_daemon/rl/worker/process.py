@@ -409,9 +409,10 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
         try:
             return _vllm_backend(start, task, wanted, control)
         except (UserError, OSError, KeyError) as error:
-            why = f"its answer lacks {error}" if isinstance(error, KeyError) else error
+            why = f"its answer lacks {error}" if isinstance(error, KeyError) else str(error)
             control.post(Noted(f"rollouts use the built-in engine instead of vLLM: {why}"))
         gc.collect()  # the model of the failed attempt
+        torch.cuda.empty_cache()
     precision, limits = _plan(start, spec, wanted, TORCH)
     return Engine(
         task.policy(precision, start.device),
@@ -431,6 +432,8 @@ def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: Worker
     if reason := why_not_vllm(spec, wanted.precision):
         raise VllmFailed(reason)
     precision, limits = _plan(start, spec, wanted, VLLM)
+    if precision == "float32" and start.device != "cpu":
+        raise VllmFailed("on a GPU, vLLM computes adapters only in 16 bits")
     control.post(Noted("the rollout worker is starting vLLM, which can take some minutes"))
     engine = VllmEngine(
         task.policy(precision, start.device) if spec.rl else task.model(stored_precision(spec)),

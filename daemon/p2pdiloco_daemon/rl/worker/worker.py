@@ -18,7 +18,7 @@ from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import UNLIMITED
-from p2pdiloco_daemon.limits.backends import TORCH
+from p2pdiloco_daemon.limits.backends import TORCH, VLLM
 from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.rl.worker.interface import (
     RolloutsBusy,
@@ -57,6 +57,9 @@ POLL_S = 0.5
 """The interval between checks for a newer policy."""
 RL_POLL_S = 0.1
 """An rl run generates nothing until the newest policy is installed, so it checks more often."""
+
+VLLM_DEATHS_MAX = 3
+"""After so many crashes or hangs of a worker with vLLM, the built-in engine takes over."""
 
 STOP_ASKED_S = 1.0
 """The time allowed for the current step before SIGTERM."""
@@ -157,6 +160,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._installed: asyncio.Queue[Installed] = asyncio.Queue()
         self._is_installing = False
         self._rests_until = 0.0
+        self._num_crashes = 0
 
     def rest(self, reason: str, seconds: float) -> None:
         """Ends the process for this reason. Its successor gets no policy for so long."""
@@ -189,6 +193,10 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def _report_crash(self, reason: str, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", reason, restart_in_s)
         self._on_event(Died(reason, restart_in_s))
+        self._num_crashes += self._kill_reason is None  # a rest is none
+        if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
+            logger.warning("the rollout worker keeps failing, so it no longer tries vLLM")
+            self._options = replace(self._options, backend=TORCH)
 
     def _start_command(self) -> Start:
         return Start(

@@ -151,3 +151,18 @@ def test_a_slow_install_delays_the_next_only_if_it_is_of_all_weights(memory: int
 
 def test_what_was_merged_during_the_calibration_is_installed_at_once(memory: int) -> None:
     assert serving_gaps(memory, AdapterSpec(), 60) == pytest.approx([2, REFRESH_S, REFRESH_S])
+
+
+def test_the_built_in_engine_takes_over_from_a_vllm_that_keeps_failing(
+    memory: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    options = RolloutOptions(
+        spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: None, backend="vllm"
+    )
+    with ThreadPoolExecutor(1) as executor:
+        rollouts, backends = Rollouts(options, lambda _: None, executor, memory), []
+        for _ in range(4):
+            rollouts._report_crash("it ended", 1.0)
+            backends.append(rollouts._start_command().backend)
+    assert backends == ["vllm", "vllm", "torch", "torch"]
+    assert caplog.text.count("no longer tries vLLM") == 1

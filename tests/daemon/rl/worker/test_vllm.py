@@ -1,11 +1,11 @@
-"""The worker's client of `vllm serve`, against a stand-in, and against vLLM where it is installed
-(docs/how-to/rl.md), also as a build for CPUs."""
+"""The worker's client of `vllm serve`, against a stand-in, and against vLLM where its build for
+CPUs is installed. Tokens are compared in float32, in which no GPU computes an adapter."""
 
 import os
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -68,7 +68,7 @@ def start(model: PreTrainedModel, program: Path | str, directory: Path) -> VllmE
         directory=directory,
         length_max=POSITIONS,
         dtype=torch.float32,
-        device=torch.device("cuda" if program == REAL and torch.cuda.is_available() else "cpu"),
+        device=torch.device("cpu"),
     )
 
 
@@ -182,13 +182,9 @@ def test_drafts_and_the_prefix_cache_change_no_token(
     assert engine.num_held > num_held
 
 
-def test_the_death_of_the_server_is_noticed_busy_or_idle(
-    engine: VllmEngine, base: Path, request: pytest.FixtureRequest
-) -> None:
+def test_the_death_of_the_server_is_noticed_busy_or_idle(engine: VllmEngine, base: Path) -> None:
     """The last test of each server."""
     [server] = [each for each in psutil.Process().children() if str(base) in each.cmdline()]
-    for orphan in server.children(recursive=True):  # which a node would end
-        request.addfinalizer(orphan.kill)
     engine.submit(requests(1, num_tokens=400)[0])
     engine.step()
     server.kill()
@@ -218,6 +214,16 @@ def test_a_server_that_cannot_start_is_quoted(base: Path, tmp_path: Path) -> Non
     program.chmod(0o755)
     with pytest.raises(VllmFailed, match=r"exit code 3 \(ValueError: no GPU\); see"):
         start(policy(base, 0), program, tmp_path / "server")
+
+
+def test_a_server_that_dies_as_it_starts_leaves_no_process(base: Path, tmp_path: Path) -> None:
+    program, noted = tmp_path / "vllm", tmp_path / "pid"
+    program.write_text(f"#!/bin/sh\nsleep 600 & echo $! >{noted}; sleep 3; exit 1\n")
+    program.chmod(0o755)
+    with pytest.raises(VllmFailed):
+        start(policy(base, 0), program, tmp_path / "server")
+    with suppress(psutil.NoSuchProcess):
+        assert psutil.Process(int(noted.read_text())).status() == psutil.STATUS_ZOMBIE
 
 
 @pytest.mark.parametrize("end", ["embed_tokens", "lm_head"])

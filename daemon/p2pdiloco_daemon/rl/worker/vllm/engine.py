@@ -41,7 +41,8 @@ _RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 _FREE_SHARE_MIN = 0.01
 """vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
 given. Its default leaves no room for the learner."""
-_DRAFTS = {"method": "suffix", "num_speculative_tokens": 16}
+_DRAFTS = {"method": "suffix", "num_speculative_tokens": 7}
+"""vLLM drafts so many for every request, and the memory plan counts 8 rows of logits for each."""
 _TRIAL_TOKENS = 4
 
 

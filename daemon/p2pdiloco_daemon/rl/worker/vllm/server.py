@@ -24,6 +24,7 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.rollout import sampling
 from p2pdiloco.rollout.request import Running
@@ -84,6 +85,8 @@ class Server:
         guard = f"read _; kill -9 -{os.getpid()}"  # a worker leads its group
         self._guard = subprocess.Popen(["/bin/sh", "-c", guard], stdin=watched)
         os.close(watched)
+        self._family = set(process_tree(self._process.pid))
+        """Its processes, which cannot be found once it has died."""
         self._handle = os.open(directory, os.O_PATH)  # a socket's path has at most 107 bytes
         self._session = aiohttp.ClientSession(
             "http://localhost",
@@ -110,6 +113,7 @@ class Server:
             async with asyncio.timeout(START_S):
                 while True:
                     self.require_running()
+                    self._family.update(process_tree(self._process.pid))
                     with suppress(aiohttp.ClientError):
                         async with self._session.get("/health", raise_for_status=True):
                             return
@@ -161,12 +165,13 @@ class Server:
 
     async def close(self) -> None:
         await self._session.close()
-        for process in () if self.has_ended else process_tree(self._process.pid):
+        for process in self._family:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         self._guard.kill()
         for child in (self._process, self._guard):
             child.wait()
+        psutil.wait_procs(self._family, _EXIT_S)  # until their VRAM is free
         for descriptor in (self._handle, self._lifeline, *(fd for _, fd in self._adapters)):
             os.close(descriptor)
 
@@ -196,7 +201,7 @@ class Server:
             log.seek(max(0, self._log.stat().st_size - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
         errors = [line for line in lines if "rror: " in line and "WARNING" not in line]
-        cause = f" ({errors[0][-300:]})" if errors else ""
+        cause = f" ({printable(errors[0][-300:])})" if errors else ""
         return VllmFailed(f"{what}{cause}; see {self._log}")
 
 
