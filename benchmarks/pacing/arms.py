@@ -106,7 +106,7 @@ class InterleavedPacer(Pacer):
 
     def asks_for_time(self, moment: Moment) -> bool:
         baseline = self._baselines.get(self._arm())
-        asks = (baseline or super()).asks_for_time(moment)
+        asks = baseline.asks_for_time(moment) if baseline else super().asks_for_time(moment)
         merge = moment.fragment, moment.version
         if not asks and moment.steps >= moment.opens and merge not in self._allowed:
             self._allowed.add(merge)
