@@ -8,12 +8,13 @@ and seeds begin. Each arm is stored with its seed, beside those measured before.
     start        the checkpoint and the warm start
     swarm        two real daemons
     trl          `GRPOTrainer` on one thread, with the same file of tools, rows and settings
+    dense, sparse    the swarm with the payloads of a fast link, and of the slowest ones
     low, high    the time of a step on two daemons, with 4 and 48 trajectories for each
     low-plain, high-plain    the same without drafts and placement (`timed_node.py`)
 
 All models play the same held-out tasks on our engine, at temperature 1. Costs and times leave out
 the first step. Core-seconds include every process of the swarm. Times are those of the clock, so
-they need two idle cores.
+they need two idle cores; `--shared-cores` leaves them out.
 """
 
 import argparse
@@ -22,6 +23,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -31,7 +33,7 @@ import torch
 from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import Swarm
-from benchmarks.rl import timed_node, two_nodes
+from benchmarks.rl import journal, timed_node, two_nodes
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.recipes import with_defaults
@@ -49,11 +51,14 @@ from p2pdiloco_daemon.rl.user_code.contents import TRAINING
 
 OUTPUT = RESULTS / "rl_agent"
 LEARNING_ARMS = ("swarm", "trl")
+WIRE_ARMS = ("dense", "sparse")
 NUM_GROUPS = {"low": 2, "high": 24}
 PLAIN = "-plain"
 TIMED_ARMS = tuple(load + ending for load in NUM_GROUPS for ending in ("", PLAIN))
-NUM_STEPS = {"swarm": 16, "trl": 16, "low": 7, "high": 3}
+NUM_STEPS = dict.fromkeys((*LEARNING_ARMS, *WIRE_ARMS), 16) | {"low": 7, "high": 3}
 NUM_TASKS = 128
+JOURNAL = "journal.jsonl"
+WALL_TIMES = {"rollouts_s": "rollouts, s", "step_s": "whole step, s"}
 
 RESPONSE_TEMPLATE = {
     "defaults": {"role": "assistant"},
@@ -96,6 +101,11 @@ class Bench:
         rewards = {name: self._unseen(load_checkpoint(each)) for name, each in sources.items()}
         return rewards | {"spec": self._run}
 
+    def measure(self, arm: str, num_steps: int) -> Result:
+        if arm in LEARNING_ARMS:
+            return self.swarm(num_steps) if arm == "swarm" else self.trl(num_steps)
+        return self.wired(arm, num_steps) if arm in WIRE_ARMS else self.timed(arm, num_steps)
+
     def swarm(self, num_steps: int) -> Result:
         with _running(self._draft) as swarm:
             return self._learnt(two_nodes.train(swarm, num_steps)) | {"spec": swarm.first.spec}
@@ -111,24 +121,37 @@ class Bench:
             trained = grpo_baseline.train(spec, code, prompts, num_steps, tokenizer)
         return self._learnt(trained) | {"spec": spec}
 
+    def wired(self, arm: str, num_steps: int) -> Result:
+        with _running(self._draft) as swarm:
+            trained = two_nodes.train(swarm, num_steps, _timed_node(swarm, arm))
+            rollouts = _by_step(swarm, "rollouts", range(num_steps))
+            sent = journal.entries(swarm.root / JOURNAL, "contribution", range(num_steps))
+            spec = swarm.first.spec
+        columns = ("step", "num_bytes", "density", "unsent")
+        return self._learnt(trained) | {
+            "rewards": [each["reward"] for each in rollouts],
+            "contributions": {key: [round(each[key], 4) for each in sent] for key in columns},
+            "spec": spec,
+        }
+
     def timed(self, arm: str, num_steps: int) -> Result:
         """A step is timed from the end of the rollouts before it to the end of its own."""
         load, is_plain = arm.removesuffix(PLAIN), arm.endswith(PLAIN)
         rl = rl_of(self._draft).model_copy(update={"num_groups": NUM_GROUPS[load]})
-        node = (sys.executable, "-m", timed_node.__name__, "plain" if is_plain else "ours")
         with _running(self._draft.model_copy(update={"rl": rl})) as swarm:
-            trained = two_nodes.train(swarm, num_steps, Executed(node))
+            node = _timed_node(swarm, "plain" if is_plain else "ours")
+            trained = two_nodes.train(swarm, num_steps, node)
             assert not (is_plain and trained.has_drafted)
-            spans = timed_node.spans_in("".join(each.words() for each in swarm.nodes.values()))
-            spec = swarm.first.spec
-        steps = range(1, num_steps)
+            spans, spec = _by_step(swarm, "rollouts", range(num_steps)), swarm.first.spec
+            work = _work_per_step(swarm, range(1, num_steps))
         return {
             "machine": machine(),
             "trajectories": rl.num_groups * rl.group_size,
             "has_drafted": trained.has_drafted,
-            "rollouts_s": [spans[step][1] - spans[step][0] for step in steps],
-            "step_s": [spans[step][1] - spans[step - 1][1] for step in steps],
+            "rollouts_s": [each["ended_s"] - each["began_s"] for each in spans[1:]],
+            "step_s": [b["ended_s"] - a["ended_s"] for a, b in pairwise(spans)],
             "step_cpu_s": [trained.step_cpu_s],
+            "work": trained.step_cpu_s_by_role | work,
             "spec": spec,
         }
 
@@ -146,6 +169,30 @@ def _running(draft: RunSpec) -> Iterator[Swarm]:
         orders.write_orders_task(Path(name))
         with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
             yield swarm
+
+
+def _timed_node(swarm: Swarm, arm: str) -> Executed:
+    return Executed((sys.executable, "-m", timed_node.__name__, arm, str(swarm.root / JOURNAL)))
+
+
+def _by_step(swarm: Swarm, kind: str, steps: range) -> list[journal.Entry]:
+    """Returns the last entry of each step."""
+    last = {each["step"]: each for each in journal.entries(swarm.root / JOURNAL, kind, steps)}
+    return [last[step] for step in steps]
+
+
+def _work_per_step(swarm: Swarm, steps: range) -> dict[str, float]:
+    """Returns what the workers did together, in the mean of these steps."""
+    passes, checks = (journal.entries(swarm.root / JOURNAL, k, steps) for k in ("pass", "check"))
+    totals = {
+        "passes_s": sum(each["cpu_s"] for each in passes),
+        "checks_s": sum(each["cpu_s"] for each in checks),
+        "passes": len(passes),
+        "tokens": sum(each["tokens"] for each in passes),
+        "drafted": sum(each["drafted"] for each in passes),
+        "replays": sum(each["replayed"] for each in checks),
+    }
+    return {name: total / len(steps) for name, total in totals.items()}
 
 
 def report(results: dict[str, Result]) -> str:
@@ -190,10 +237,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("arms", nargs="+", choices=("start", *LEARNING_ARMS, *TIMED_ARMS))
+    parser.add_argument(
+        "arms", nargs="+", choices=("start", *LEARNING_ARMS, *WIRE_ARMS, *TIMED_ARMS)
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, help=f"at least 2 (default: {NUM_STEPS})")
     parser.add_argument("--tasks", type=int, default=NUM_TASKS, help="unseen tasks to play")
+    parser.add_argument("--shared-cores", action="store_true", help="store no times of the clock")
     parser.add_argument("--output", type=Path, default=OUTPUT)
     given = parser.parse_args()
     if given.steps is not None and given.steps < 2:
@@ -206,7 +256,9 @@ def main() -> None:
             part, found = arm, bench.start()
         else:
             steps = settings["steps"] = given.steps or NUM_STEPS[arm.removesuffix(PLAIN)]
-            found = bench.timed(arm, steps) if arm in TIMED_ARMS else getattr(bench, arm)(steps)
+            found = bench.measure(arm, steps)
+            if given.shared_cores:
+                found = {key: each for key, each in found.items() if key not in WALL_TIMES}
         settings["spec"] = found.pop("spec")
         results = read_json(given.output) | {part: found}
         write(given.output, results, report(results), settings, part)

@@ -3,7 +3,7 @@
 import time
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
@@ -23,7 +23,10 @@ from p2pdiloco_daemon.export.checkpoint import newest_states
 NODES = ("node-1", "node-2")
 POLL_S = 1.0
 STEP_TIMEOUT_S = 600.0
+ROLES = {"learner.process": "learners_s", "worker": "workers_s"}
+"""By a part of the command line."""
 
+ByRole = dict[str, float]
 Shares = dict[int, dict[str, float]]
 """The mean reward of each node's share, by step."""
 
@@ -38,6 +41,8 @@ class Trained:
     """The core-seconds that had been spent after so many steps."""
     has_drafted: bool = False
     """Whether any worker has tried a speculative draft."""
+    step_cpu_s_by_role: dict[str, float] = field(default_factory=dict)
+    """The parts of `step_cpu_s` that the learners, the workers and the other processes took."""
 
     @property
     def step_cpu_s(self) -> float:
@@ -69,14 +74,17 @@ def train(swarm: Swarm, num_steps: int, launcher: Launcher | None = None) -> Tra
     model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
     set_weights(model, spec, [state.anchor])
     rewards = [fmean(shares[step].values()) for step in sorted(shares)]
-    return Trained(model, state.version, rewards, cpu_s, has_drafted)
+    totals = {version: sum(each.values()) for version, each in cpu_s.items()}
+    first, last = min(cpu_s), max(cpu_s)
+    by_role = {k: (cpu_s[last][k] - cpu_s[first][k]) / (last - first) for k in cpu_s[last]}
+    return Trained(model, state.version, rewards, totals, has_drafted, by_role)
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], bool]:
+def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, ByRole], bool]:
     """Returns the rewards, the CPU time at which each version appeared, and `has_drafted`."""
     started, version, has_drafted = time.monotonic(), 0, False
     shares: Shares = defaultdict(dict)
-    cpu_s: dict[int, float] = {}
+    cpu_s: dict[int, ByRole] = {}
     while version < num_steps:
         time.sleep(POLL_S)
         now_s = time.monotonic() - started
@@ -90,15 +98,18 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], bool
                 version = max([version, *(each["version"] for each in status["fragments"])])
                 has_drafted |= (status["rollouts"] or {}).get("draft_acceptance") is not None
         if version and version not in cpu_s:
-            cpu_s[version] = _children_cpu_s()
+            cpu_s[version] = _cpu_s_by_role()
+            total_s = sum(cpu_s[version].values())
             rewards = list(shares.get(version - 1, {}).values())
-            print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {rewards}", flush=True)
+            print(f"version {version}, {total_s:.0f} core-seconds, {rewards}", flush=True)
     return shares, cpu_s, has_drafted
 
 
-def _children_cpu_s() -> float:
-    total = 0.0
+def _cpu_s_by_role() -> ByRole:
+    totals = dict.fromkeys(("learners_s", "workers_s", "others_s"), 0.0)
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
-            total += sum(process.cpu_times()[:4])
-    return total
+            command = " ".join(process.cmdline())
+            role = next((role for word, role in ROLES.items() if word in command), "others_s")
+            totals[role] += sum(process.cpu_times()[:4])
+    return totals
