@@ -7,7 +7,6 @@ while the device has that memory. Prefixes use the remaining memory, with LRU ev
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.models.accelerators import is_out_of_memory
@@ -61,7 +60,7 @@ class Cache:
             self.rows.move(twin, num_rows - 1, len(tokens) - 1)
             return len(tokens) - 1
         if blocks:
-            self.rows.load(num_rows - 1, torch.cat(blocks, dim=3))
+            self.rows.load(num_rows - 1, *blocks)
         return len(blocks) * BLOCK_TOKENS
 
     def keep(self, row: int, tokens: Sequence[int]) -> None:

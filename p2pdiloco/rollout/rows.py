@@ -65,11 +65,11 @@ class Rows:
             [torch.stack([tensor[row, :, start:end] for tensor in pair]) for pair in self.layers]
         )
 
-    def load(self, row: int, slots: Tensor) -> None:
-        """Fills the first slots of a row with [C, 2, K, B, D]."""
-        length = slots.shape[3]
-        for (keys, values), stored in zip(self.layers, slots, strict=True):
-            keys[row, :, :length], values[row, :, :length] = stored[0], stored[1]
+    def load(self, row: int, slots: Tensor, *more: Tensor) -> None:
+        """Fills the first slots of a row with spans [C, 2, K, B, D], joined a layer at a time."""
+        for index, (keys, values) in enumerate(self.layers):
+            stored = torch.cat([span[index] for span in (slots, *more)], dim=2)
+            keys[row, :, : stored.shape[2]], values[row, :, : stored.shape[2]] = stored
 
     def _allocated(self, num_rows: int, length: int) -> list[tuple[Tensor, Tensor]]:
         return [

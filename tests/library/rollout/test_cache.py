@@ -80,7 +80,7 @@ def test_slots_that_were_stored_can_be_loaded_elsewhere() -> None:
     for keys, values in rows.layers:
         keys[0, :, :20] = torch.randn(2, 20, 12)
         values[0, :, :20] = torch.randn(2, 20, 12)
-    rows.load(1, torch.cat([rows.stored(0, 0, 16), rows.stored(0, 16, 20)], dim=3))
+    rows.load(1, rows.stored(0, 0, 16), rows.stored(0, 16, 20))
     for keys, values in rows.layers:
         assert torch.equal(keys[0], keys[1])
         assert torch.equal(values[0], values[1])
