@@ -1,6 +1,6 @@
 """A small coding agent's task, as a `Dialogue`: the policy itself calls the tools.
 
-The user asks twelve times to rename a parameter of a function from Python's standard library. The
+The user asks many times to rename a parameter of a function from Python's standard library. The
 policy reads the function with one tool, writes it anew with another, and reports. The reward is the
 share of functions that end up with only that changed, docstrings included. A policy that ignores
 what it reads gets 0.

@@ -1,6 +1,7 @@
 """What drafts bring an instruct model at low load, on long trajectories with tools.
 
     python -m benchmarks.rollouts.drafts [--workloads agent review] [--seeds 3] [--group-size 2]
+    python -m benchmarks.rollouts.drafts --length 8000 --tolerant --group-size 1
 
 One group plays on two engines, one with drafts and one without. They take steps in turns, so a
 machine that changes its speed affects both alike. The drafter starts empty, as in the first step of
@@ -8,13 +9,17 @@ a run. Both engines must give the same tokens. Stored runs are not repeated.
 
     agent    `coding_agent.py`: the model, with a LoRA adapter, calls the tools itself
     review   `review.py`: the unmodified model writes prose and code about scripted tool results
+
+With `--length`, more turns of the same kind follow, each about another function, until a trajectory
+has so many tokens. The cache then has room for each row and its prefix, as a worker's has.
 """
 
 import argparse
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean, geometric_mean
@@ -26,18 +31,23 @@ from transformers import PreTrainedModel
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.rollouts.agent_policy import load_agent
 from benchmarks.rollouts.coding_agent import Renames
-from benchmarks.rollouts.review import MODEL, Reviews, load, rules_of
+from benchmarks.rollouts.review import LIMITS, MODEL, Reviews, load, rules_of
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl import conversation
 from p2pdiloco.tasks.rl.checks import RolloutConfig
+from p2pdiloco.tasks.rl.environments import Task
 
 OUTPUT = RESULTS / "rollout_drafts"
 KINDS = ("prefill", "decode", "float64")
 WORKLOADS = ("agent", "review")
 REVIEW_LIMITS = conversation.Limits(turns_max=4, answer_tokens_max=64, tokens_max=4096)
+LONG_AGENT, LONG_REVIEW = Renames(num_edits=44), Reviews(num_turns=36)
+"""Enough turns for the model's 8,192 positions."""
+LONG_CACHE_BYTES = 1 << 30
+"""For each trajectory: 23,000 tokens of SmolLM2-135M."""
 
 
 @dataclass(slots=True)
@@ -64,6 +74,8 @@ class Player:
                 if progress.finish is not None:
                     playing = by_id[progress.id]
                     playing.answered(answers[progress.id])
+                    spent = f"{self.engine.num_held} accepted, s: {_seconds(self.seconds)}"
+                    print(f"{len(playing.tokens)} tokens, {spent}", file=sys.stderr)
                     if playing.episode is None:
                         by_id[self._submit(playing)] = playing
             yield True
@@ -81,13 +93,14 @@ class Player:
 def compare(
     loader: Callable[[], tuple[PreTrainedModel, Prompter]],
     rules_for: Callable[[Prompter], RolloutConfig],
+    engine_for: Callable[..., Engine],
     group_size: int,
 ) -> dict[str, Any]:
     players = []
     for drafter in (None, SuffixDrafter()):
         model, prompter = loader()
         rules = rules_for(prompter)
-        engine = Engine(model, Limits(num_rows_max=group_size), time.process_time, drafter=drafter)
+        engine = engine_for(model, drafter=drafter)
         engine.calibrate()
         players.append(Player(engine, [rules.conversation(i) for i in range(group_size)]))
     playing = [(player, player.steps()) for player in players]
@@ -97,6 +110,7 @@ def compare(
             del playing[0]
     plain, drafting = players
     tokens = [[each.tokens for each in player.conversations] for player in players]
+    print(*map(rules.tokenizer.decode, tokens[0]), sep="\n\n", file=sys.stderr)
     assert tokens[0] == tokens[1], "drafts changed the tokens"
     assert not any(each.failure for each in plain.conversations), "the dialogue failed"
     return {
@@ -117,7 +131,8 @@ def report(result: dict[str, Any]) -> str:
         "# Drafts on long trajectories\n\nCommand: `python -m benchmarks.rollouts.drafts`. CPU time"
         " on one thread, in float32. Both engines gave the same tokens. A step counts as prefill if"
         " it has prompt tokens, and as float64 if the referee decided a near tie in it. The agent's"
-        " reward is the share of its edits that are exactly right, which is 0 by chance."
+        " reward is the share of its edits that are exactly right, which is 0 by chance. Edits"
+        " beyond the limit of tokens count as wrong."
     )
     parts = [head]
     columns = ["seed", "lengths", "reward", "generated", "accepted of drafted"]
@@ -153,15 +168,20 @@ def _run(given: argparse.Namespace, workload: str, seed: int, adapter: Path) -> 
     rules_for = partial(
         rules_of, given.model, seed=seed, group_size=given.group_size, temperature=given.temperature
     )
+    task: Task
     if workload == "agent":
-        loader, rules = (
-            partial(load_agent, given.model, adapter),
-            partial(rules_for, task=Renames()),
-        )
+        loader, limits = partial(load_agent, given.model, adapter), LIMITS
+        task = LONG_AGENT if given.length else Renames()
     else:
-        loader = partial(load, given.model)
-        rules = partial(rules_for, task=Reviews(), limits=REVIEW_LIMITS)
-    return compare(loader, rules, given.group_size)
+        loader, limits = partial(load, given.model), REVIEW_LIMITS
+        task = LONG_REVIEW if given.length else Reviews()
+    room = Limits(num_rows_max=given.group_size)
+    if given.length:
+        limits = replace(limits, turns_max=given.length, tokens_max=given.length)
+        room = replace(room, cache_bytes=given.group_size * LONG_CACHE_BYTES)
+    engine_for = partial(Engine, limits=room, clock=time.process_time, is_exact=not given.tolerant)
+    rules = partial(rules_for, task=task, limits=limits)
+    return compare(loader, rules, engine_for, given.group_size)
 
 
 def main() -> None:
@@ -171,11 +191,15 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--temperature", type=float, default=1.0)
     parser.add_argument("--group-size", type=int, default=2)
+    parser.add_argument("--length", type=int, metavar="TOKENS", help="of each trajectory")
+    parser.add_argument("--tolerant", action="store_true", help="no float64, as in a new run")
     parser.add_argument("--adapter", type=Path, metavar="FILE", help="keeps the agent's adapter")
     given = parser.parse_args()
     torch.set_num_threads(1)
     result = read_json(OUTPUT)
     setting = f"{given.model}, {given.group_size} at once, temperature {given.temperature:g}"
+    setting += f", {given.length} tokens" if given.length else ""
+    setting += ", tolerant" if given.tolerant else ""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
         adapter = given.adapter or Path(directory) / "adapter.safetensors"
         for workload in given.workloads:
