@@ -8,7 +8,7 @@ and seeds begin. Each arm is stored with its seed, beside those measured before.
     start        the checkpoint and the warm start
     swarm        two real daemons
     trl          `GRPOTrainer` on one thread, with the same file of tools, rows and settings
-    dense, sparse    the swarm with the payloads of a fast link, and of the slowest ones
+    dense, sparse    two learners with the payloads of fast links, and of slow ones (`lockstep.py`)
     low, high    the time of a step on two daemons, with 4 and 48 trajectories for each
     low-plain, high-plain    the same without drafts and placement (`timed_node.py`)
 
@@ -34,8 +34,10 @@ from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import Swarm
 from benchmarks.rl import journal, timed_node, two_nodes
+from benchmarks.rl.lockstep import Lockstep
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -48,6 +50,7 @@ from p2pdiloco_daemon.demo.warm_start import write_warm_start
 from p2pdiloco_daemon.preflight.signing import prepare_run
 from p2pdiloco_daemon.rl.held_out import play_unseen
 from p2pdiloco_daemon.rl.user_code.contents import TRAINING
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 OUTPUT = RESULTS / "rl_agent"
 LEARNING_ARMS = ("swarm", "trl")
@@ -91,8 +94,9 @@ class Bench:
             write_warm_start(CHAT_MODEL, self._warm_start)
         orders.write_orders_task(folder)
         owner, draft = Identity.load_or_create(folder / "owner.key"), orders.orders_draft()
-        self._run = prepare_run(with_defaults(draft), owner, folder / "run", folder).spec
-        self._files, self._num_tasks = RunFiles.in_directory(folder / "run"), num_tasks
+        self._directory = folder / "run"
+        self._run = prepare_run(with_defaults(draft), owner, self._directory, folder).spec
+        self._files, self._num_tasks = RunFiles.in_directory(self._directory), num_tasks
         model = ModelSpec(checkpoint=str(self._warm_start))
         self._draft = draft.model_copy(update={"seed": seed, "model": model})
 
@@ -122,17 +126,11 @@ class Bench:
         return self._learnt(trained) | {"spec": spec}
 
     def wired(self, arm: str, num_steps: int) -> Result:
-        with _running(self._draft) as swarm:
-            trained = two_nodes.train(swarm, num_steps, _timed_node(swarm, arm))
-            rollouts = _by_step(swarm, "rollouts", range(num_steps))
-            sent = journal.entries(swarm.root / JOURNAL, "contribution", range(num_steps))
-            spec = swarm.first.spec
-        columns = ("step", "num_bytes", "density", "unsent")
-        return self._learnt(trained) | {
-            "rewards": [each["reward"] for each in rollouts],
-            "contributions": {key: [round(each[key], 4) for each in sent] for key in columns},
-            "spec": spec,
-        }
+        spec = self._run.model_copy(update={"seed": self._draft.seed})
+        [genesis] = genesis_anchors(self._directory, spec)
+        run = Lockstep(spec, self._files, genesis, DENSE if arm == "dense" else spec.sync.density)
+        run.train(num_steps)
+        return vars(run.curves) | {"unseen": self._unseen(run.model()), "spec": spec}
 
     def timed(self, arm: str, num_steps: int) -> Result:
         """A step is timed from the end of the rollouts before it to the end of its own."""
