@@ -21,6 +21,7 @@ import argparse
 import shutil
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise
@@ -62,6 +63,18 @@ NUM_STEPS = dict.fromkeys((*LEARNING_ARMS, *WIRE_ARMS), 16) | {"low": 7, "high":
 NUM_TASKS = 128
 JOURNAL = "journal.jsonl"
 WALL_TIMES = {"rollouts_s": "rollouts, s", "step_s": "whole step, s"}
+WORK = {
+    "learners_s": "learners, s",
+    "others_s": "daemons and the owner's code, s",
+    "workers_s": "rollout workers, s",
+    "passes_s": "of that in the engine's passes, s",
+    "checks_s": "of that in checks, s",
+    "passes": "passes",
+    "tokens": "tokens in them",
+    "drafted": "drafts among those",
+    "replays": "replayed episodes",
+    "busiest_percent": "share of the busier worker, %",
+}
 
 RESPONSE_TEMPLATE = {
     "defaults": {"role": "assistant"},
@@ -190,14 +203,20 @@ def _work_per_step(swarm: Swarm, steps: range) -> dict[str, float]:
         "drafted": sum(each["drafted"] for each in passes),
         "replays": sum(each["replayed"] for each in checks),
     }
-    return {name: total / len(steps) for name, total in totals.items()}
+    by_worker = Counter((each["step"], each["pid"]) for each in passes for _ in range(each["rows"]))
+    most = sum(max(n for (of, _pid), n in by_worker.items() if of == step) for step in steps)
+    per_step = {name: total / len(steps) for name, total in totals.items()}
+    return per_step | {"busiest_percent": 100 * most / by_worker.total()}
 
 
 def report(results: dict[str, Result]) -> str:
     return (
         f"# Learning to chain tool calls\n\n{_rewards_table(results)}\n\n"
+        "Dense and sparse payloads on the same tasks, which are others than those above. Unmerged "
+        "is the model's distance from the sum of all outer gradients, over that sum's norm.\n\n"
+        f"{_wires_table(results)}\n\n"
         "A step with drafts and placement, and without. The gain is the ratio of their means.\n\n"
-        f"{_times_table(results)}"
+        f"{_times_table(results)}\n\nWhere a step's core-seconds go.\n\n{_work_table(results)}"
     )
 
 
@@ -219,15 +238,44 @@ def _rewards_table(results: dict[str, Result]) -> str:
     return table(("policy", "samples", unseen, speed, "training reward by step"), rows)
 
 
+def _wires_table(results: dict[str, Result]) -> str:
+    rows = [
+        [
+            name,
+            f"{fmean(each['density']):.1%}",
+            f"{fmean(each['num_bytes']) / 1000:,.0f}",
+            f"{each['unmerged'][-1]:.0%}",
+            f"{each['unseen']:.3f}",
+            f"{fmean(each['rewards']):.3f}",
+            " ".join(f"{reward:.2f}" for reward in each["rewards"]),
+        ]
+        for name, each in sorted(results.items())
+        if name.startswith(WIRE_ARMS)
+    ]
+    sent = ("payloads", "values that are not zero", "kB of a contribution", "unmerged")
+    return table((*sent, "reward on unseen tasks", "mean training reward", "by step"), rows)
+
+
+def _work_table(results: dict[str, Result]) -> str:
+    works = {name: each["work"] for name, each in sorted(results.items()) if "work" in each}
+    rows = [[text, *(f"{w[key]:,.1f}" for w in works.values())] for key, text in WORK.items()]
+    return table(("", *works), rows)
+
+
 def _times_table(results: dict[str, Result]) -> str:
-    columns = {"rollouts_s": "rollouts, s", "step_s": "whole step, s", "step_cpu_s": "core-seconds"}
+    columns = WALL_TIMES | {"step_cpu_s": "core-seconds"}
     rows = []
     for name, ours in sorted(results.items()):
         if plain := results.get(name.replace(",", f"{PLAIN},")) if "," in name else None:
-            means = [(fmean(ours[key]), fmean(plain[key])) for key in columns]
-            cells = [f"{one:.1f}, {other:.1f}: gain {other / one:.2f}" for one, other in means]
+            cells = [_gain(ours.get(key), plain.get(key)) for key in columns]
             rows.append([name, ours["trajectories"], *cells])
     return table(("load", "trajectories", *columns.values()), rows)
+
+
+def _gain(ours: list[float] | None, plain: list[float] | None) -> str:
+    if not (ours and plain):
+        return "not timed"
+    return f"{fmean(ours):.1f}, {fmean(plain):.1f}: gain {fmean(plain) / fmean(ours):.2f}"
 
 
 def main() -> None:
