@@ -13,13 +13,16 @@ drafts per sequence and an acceptance rate in place of each token's own chance.)
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import accumulate, count
+from functools import cache
+from itertools import accumulate, count, pairwise
 from operator import mul
 
 WIDTHS = (1, 2, 3, 5, 9, 17)
 """Tokens per sequence at which T is measured; between them it is interpolated."""
 _TRIAL_S_MAX = 0.25
-"""Keeps calibration to some seconds; by then a step is long enough for costs to be proportional."""
+"""Keeps calibration to some seconds."""
+_WIDE_TOKENS = 64
+"""On a CPU, the fixed cost is then about a third of a step."""
 _SMOOTHING = 0.1
 """Weight of a new measurement of a cell."""
 _OUTLIER = 2.0
@@ -56,17 +59,23 @@ class CostTable:
     def measure(self, batches: Sequence[int], timed: Callable[[int, int], float]) -> None:
         """Fills the table; `timed(batch, width)` carries out such a step and says what it took.
 
-        What would take long is not tried: beyond `_TRIAL_S_MAX` costs grow with the tokens.
+        Beyond `_TRIAL_S_MAX` only one wide step is tried, whose time per token prices the further
+        tokens. A slow step may be mostly a fixed cost, which drafts save.
         """
-        self._seconds, self._rows = {}, {}
-        for batch in batches:
-            row: list[float] = []
-            for width, before in zip(self._widths, (1, *self._widths), strict=False):
-                long = row and row[-1] > _TRIAL_S_MAX
-                row.append(row[-1] * width / before if long else timed(batch, width))
-            self._seconds[batch] = row
-            if row[0] > _TRIAL_S_MAX:
-                return
+        timed, widest = cache(timed), self._widths[-1]
+        wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
+
+        def after(known_s: float, known_tokens: int, batch: int, width: int) -> float:
+            if known_s <= _TRIAL_S_MAX:
+                return timed(batch, width)
+            token_s = min(known_s / known_tokens, timed(wide, widest) / (wide * widest))
+            return known_s + token_s * (batch * width - known_tokens)
+
+        self._seconds, self._rows, row = {}, {}, [0.0]
+        for smaller, batch in pairwise((0, *batches)):
+            row = self._seconds[batch] = [after(row[0], smaller, batch, 1)]
+            for narrower, width in pairwise(self._widths):
+                row.append(after(row[-1], batch * narrower, batch, width))
 
     def observe(self, batch: int, num_tokens: int, seconds: float) -> None:
         """Moves the nearest cell towards the duration of a real step."""

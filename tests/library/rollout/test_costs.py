@@ -24,7 +24,7 @@ def test_beyond_its_cells_a_table_is_proportional() -> None:
     assert table.seconds(1, 34) == pytest.approx(68e-4)
 
 
-def test_what_would_take_long_is_not_measured() -> None:
+def test_of_what_would_take_long_only_one_step_is_measured() -> None:
     asked: list[tuple[int, int]] = []
 
     def timed(batch: int, width: int) -> float:
@@ -33,8 +33,14 @@ def test_what_would_take_long_is_not_measured() -> None:
 
     table = CostTable()
     table.measure([1, 4, 16], timed)
-    assert asked == [(1, 1), (1, 2), (1, 3), (4, 1)]
+    assert asked == [(1, 1), (1, 2), (1, 3), (4, 17), (4, 1)]
     assert table.seconds(1, 17) == pytest.approx(1.7)
+
+
+def test_sure_drafts_pay_in_a_full_batch_whose_slow_steps_are_mostly_a_fixed_cost() -> None:
+    table = linear_table(2200.0, 70.0)  # SmolLM2-135M on a slow core
+    assert table.seconds(32, 32) < 1.25 * (0.22 + 32 * 0.007)
+    assert paying_lengths([[0.95, 0.9, 0.3]] * 32, 32, table.seconds) == [2] * 32
 
 
 def test_real_steps_correct_the_table() -> None:
