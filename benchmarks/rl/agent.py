@@ -216,7 +216,7 @@ def report(results: dict[str, Result]) -> str:
         "is the model's distance from the sum of all outer gradients, over that sum's norm.\n\n"
         f"{_wires_table(results)}\n\n"
         "A step with drafts and placement, and without. The gain is the ratio of their means.\n\n"
-        f"{_times_table(results)}\n\nWhere a step's core-seconds go.\n\n{_work_table(results)}"
+        f"{_times_table(results)}{_work_section(results)}"
     )
 
 
@@ -256,10 +256,10 @@ def _wires_table(results: dict[str, Result]) -> str:
     return table((*sent, "reward on unseen tasks", "mean training reward", "by step"), rows)
 
 
-def _work_table(results: dict[str, Result]) -> str:
+def _work_section(results: dict[str, Result]) -> str:
     works = {name: each["work"] for name, each in sorted(results.items()) if "work" in each}
     rows = [[text, *(f"{w[key]:,.1f}" for w in works.values())] for key, text in WORK.items()]
-    return table(("", *works), rows)
+    return f"\n\nWhere a step's core-seconds go.\n\n{table(('', *works), rows)}" if works else ""
 
 
 def _times_table(results: dict[str, Result]) -> str:

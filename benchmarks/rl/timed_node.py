@@ -3,6 +3,7 @@
     python -m benchmarks.rl.timed_node ours|plain JOURNAL PYTHON -P -m p2pdiloco_daemon.cli.main ...
 
 A plain one drafts nothing, and places a trajectory on the worker with the fewest, where it stays.
+It waits for no worker, so the first that reports gets up to 128.
 """
 
 import os
