@@ -98,16 +98,11 @@ def test_the_pins_are_versions_that_users_may_get() -> None:
     assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
 
 
-def test_messages_and_pages_ask_for_the_transformers_of_the_package() -> None:
-    paths = [path for top in (*PACKAGES, "docs") for path in (ROOT / top).rglob("*.[pm][yd]")]
-    pattern = re.compile(r"transformers>=[\d.,<]+")
-    asked = {found for path in paths for found in pattern.findall(path.read_text())}
-    assert asked and asked <= set(PROJECT["dependencies"])
-
-
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:
-    """The modules of `export --gguf` are imported only once its extra is known to be there."""
-    names = (name for name in wheel if name.endswith(".py") and "/export/gguf_" not in name)
+    """The modules of `export --gguf` are imported only once its extra is known to be there, and
+    the logits processor only by vLLM."""
+    apart = re.compile(r"/export/gguf_|/vllm/processor\.py")
+    names = (name for name in wheel if name.endswith(".py") and not apart.search(name))
     texts = (wheel[name].decode() for name in names)
     imported = {first or second for text in texts for first, second in IMPORT.findall(text)}
     foreign = imported - sys.stdlib_module_names - {Path(package).name for package in PACKAGES}

@@ -184,7 +184,8 @@ def test_drafts_and_the_prefix_cache_change_no_token(
 
 def test_the_death_of_the_server_is_noticed_busy_or_idle(engine: VllmEngine, base: Path) -> None:
     """The last test of each server."""
-    [server] = [each for each in psutil.Process().children() if str(base) in each.cmdline()]
+    commands = {each: each.as_dict(["cmdline"])["cmdline"] for each in psutil.Process().children()}
+    [server] = [each for each, words in commands.items() if str(base) in (words or ())]
     engine.submit(requests(1, num_tokens=400)[0])
     engine.step()
     server.kill()
