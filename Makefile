@@ -13,7 +13,7 @@ export GOMP_SPINCOUNT ?= 0
 # `make test-rest` runs whatever this leaves out.
 LONG := $(addprefix tests/library/,data rollout simulation)
 QUICK := $(filter-out $(LONG),$(wildcard tests/library/[a-z]*)) tests/golden tests/test_docs.py \
-	tests/integration/test_invite_alone.py
+	tests/integration/swarm/test_invite_alone.py
 
 # Each target records how long its tests took.
 PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml

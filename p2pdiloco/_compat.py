@@ -17,6 +17,7 @@ from types import ModuleType
 RENAMED = {
     # Old module: new module. Modules of a moved package are listed under its new name.
     "learn.models": "models.presets",
+    "pacing.scaling": "planning.scaling",
     "protocol.calibration": "pacing.calibration",
     "protocol.contributor": "strategies.quorum.contributor",
     "protocol.dealing": "tasks.rl.dispatch.share_assignment",

@@ -43,7 +43,7 @@ from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.cli.drafting.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs

@@ -10,7 +10,7 @@ import argparse
 from statistics import median
 
 from benchmarks.harness.reporting import RESULTS, table, write
-from p2pdiloco.simulation.rollback_trials import CASES, NUM_MEMBERS, run_rollback_trial
+from benchmarks.harness.rollback_trials import CASES, NUM_MEMBERS, run_rollback_trial
 
 OUTPUT = RESULTS / "rollback"
 LONG_S = 60.0

@@ -17,14 +17,14 @@ from statistics import fmean
 from typing import TypeVar
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.takeover import (
+from benchmarks.harness.takeover_trials import (
     ATTACKS,
     ONLINE_S,
     Churn,
     run_churn_trial,
     run_takeover_trial,
 )
+from p2pdiloco.simulation.checkers import PromiseBroken
 
 OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10

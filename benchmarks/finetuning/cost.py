@@ -34,7 +34,7 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.cli.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.cli.drafting.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.cli.new import write_draft
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject

@@ -39,7 +39,7 @@ from benchmarks.links.swarm import Swarm, run_swarm
 from benchmarks.links.torchft_diloco import Streaming, train_on_torchft
 from benchmarks.links.training import Workload
 from benchmarks.worth import ladder_of
-from p2pdiloco.pacing.scaling import rate_factor
+from p2pdiloco.planning.scaling import rate_factor
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint

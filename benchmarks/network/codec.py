@@ -27,7 +27,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
 
 OUTPUT = RESULTS / "codec.json"

@@ -38,7 +38,7 @@ from benchmarks.rl import journal, timed_node, two_nodes
 from benchmarks.rl.lockstep import Lockstep
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles

@@ -18,7 +18,7 @@ from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.replica import Replica, replica_of
-from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.merge_limits import next_norm_limit

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.data.cells import is_blank
-from p2pdiloco.data.conversations import SYSTEMS, TOOLS, Cells, holds_messages
+from p2pdiloco.data.chat.conversations import SYSTEMS, TOOLS, Cells, holds_messages
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.rows import CLASS_NAME, COMPLETIONS, PROMPTS
 from p2pdiloco.data.unused import SPLIT_COLUMNS

@@ -14,11 +14,16 @@ import numpy.typing as npt
 from tokenizers import Encoding
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import NO_REASONING, ChatTemplate, RenderedChat, UnusableChatError
-from p2pdiloco.data.long_chats import shortened
+from p2pdiloco.data.chat.long_chats import shortened
+from p2pdiloco.data.chat.reasoning import REASONING_KEYS, reasoning_of
+from p2pdiloco.data.chat.rendering import (
+    NO_REASONING,
+    ChatTemplate,
+    RenderedChat,
+    UnusableChatError,
+)
 from p2pdiloco.data.losses import length_advice
 from p2pdiloco.data.packing import Continued, end_of_document_id
-from p2pdiloco.data.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, cast
 
-from p2pdiloco.data.arrow_rows import plain_value
 from p2pdiloco.data.cells import Row
+from p2pdiloco.data.formats.arrow_rows import plain_value
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.losses import NOTABLE_SHARE, loss_warnings
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.registry import DataFormat

@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import ChatTemplate, UnusableChatError
+from p2pdiloco.data.chat.rendering import ChatTemplate, UnusableChatError
 from p2pdiloco.data.examples import CHARACTERS_PER_TOKEN, num_characters
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.tokenizer import UnknownTokens

@@ -10,14 +10,14 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank
-from p2pdiloco.data.conversations import holds_messages
-from p2pdiloco.data.decoding import check_encoding, split_lines
+from p2pdiloco.data.chat.conversations import holds_messages
+from p2pdiloco.data.chat.turns import read_turns
+from p2pdiloco.data.formats.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport, PromptRow
 from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes
-from p2pdiloco.data.turns import read_turns
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 

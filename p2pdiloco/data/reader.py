@@ -9,21 +9,21 @@ from itertools import chain, islice
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
-from p2pdiloco.data import unpacking
-from p2pdiloco.data.arrow_rows import arrow_rows
 from p2pdiloco.data.cells import Row
-from p2pdiloco.data.chat_exports import conversion_advice
-from p2pdiloco.data.csv_rows import csv_layout, csv_rows, looks_like_table
-from p2pdiloco.data.decoding import TextDecoder, check_encoding
+from p2pdiloco.data.chat.exports import conversion_advice
+from p2pdiloco.data.formats import unpacking
+from p2pdiloco.data.formats.arrow_rows import arrow_rows
+from p2pdiloco.data.formats.csv_rows import csv_layout, csv_rows, looks_like_table
+from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
+from p2pdiloco.data.formats.json_rows import JsonRows, json_format
+from p2pdiloco.data.formats.sheets import sheets
+from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
-from p2pdiloco.data.json_rows import JsonRows, json_format
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.rows import RowConverter, Shapes
-from p2pdiloco.data.sheets import sheets
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
-from p2pdiloco.data.unpacking import UnpackedSize, metered
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA, is_for_evaluation

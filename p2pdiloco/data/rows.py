@@ -9,8 +9,7 @@ from functools import lru_cache
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank, structured
-from p2pdiloco.data.chat_exports import exported_messages
-from p2pdiloco.data.conversations import (
+from p2pdiloco.data.chat.conversations import (
     CONTEXTS,
     SYSTEMS,
     TOOLS,
@@ -18,6 +17,7 @@ from p2pdiloco.data.conversations import (
     holds_messages,
     read_conversation,
 )
+from p2pdiloco.data.chat.exports import exported_messages
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.marks import VERDICTS, read_marks, truth
 from p2pdiloco.data.paths import shown

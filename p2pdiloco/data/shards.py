@@ -9,7 +9,7 @@ A shard is little-endian:
     int64[n + 1]      where each row begins, counted from the first, and where the last ends
     rows              the tokens, then the mask if any: one bit per token, set for a target
 
-A shard of images (`image_shards.py`) differs in its first 8 bytes, the two uint16 and the rows.
+A shard of images (`images/shards.py`) differs in its first 8 bytes, the two uint16 and the rows.
 """
 
 import mmap

@@ -9,9 +9,9 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, column_name
-from p2pdiloco.data.chat_exports import conversion_advice, exported_messages
-from p2pdiloco.data.conversations import Cells, holds_messages
-from p2pdiloco.data.decoding import check_encoding
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.chat.exports import conversion_advice, exported_messages
+from p2pdiloco.data.formats.decoding import check_encoding
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport

@@ -13,7 +13,7 @@ from pathlib import Path
 from jinja2 import TemplateError
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
 
 FOUR_BITS = "q4_k_m"
 """The type of llama-quantize that Ollama's own models have."""

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict
 
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
-from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX
+from p2pdiloco.planning.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed

@@ -13,7 +13,7 @@ from typing import Protocol
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
 from p2pdiloco.optim.merge import norm_of_parts, token_weight
-from p2pdiloco.pacing.scaling import Counters
+from p2pdiloco.planning.scaling import Counters
 
 OTHERS_MIN = 2
 """The fewest other contributions to compare with: of only two, nobody can tell which is wrong."""

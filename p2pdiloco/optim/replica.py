@@ -39,8 +39,8 @@ from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences, measured
-from p2pdiloco.pacing import scaling
-from p2pdiloco.pacing.link_budget import DENSE, merge_density
+from p2pdiloco.planning import scaling
+from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec

@@ -1,6 +1,5 @@
 """When a merge is due, and how long a busy machine may defer it.
 
-`schedule.py` says when a round is due, and how far it may be put off. `adaptive.py` plans the
-rounds of a new run, by `link_budget.py` and `scaling.py`. `pacer.py` decides by one of the
-`policies.py` whether a merge would disturb this machine now.
+`schedule.py` says when a round is due, and how far it may be put off. `pacer.py` decides by one of
+the `policies.py` whether a merge would disturb this machine now.
 """

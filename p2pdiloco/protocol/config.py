@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 
 from p2pdiloco.features import Features, features_of
-from p2pdiloco.pacing.adaptive import Payloads
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.pacing.gain import MERGES_MIN
-from p2pdiloco.pacing.link_budget import DENSE
-from p2pdiloco.pacing.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
+from p2pdiloco.planning.gain import MERGES_MIN
+from p2pdiloco.planning.link_budget import DENSE
+from p2pdiloco.planning.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.group_record import GROUP_MAX
 from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer, describe

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from p2pdiloco.pacing.gossip import MixSizes
+from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol.ids import PeerId
 
 

@@ -9,10 +9,11 @@ from enum import Enum
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
-from p2pdiloco.pacing import scaling, schedule
-from p2pdiloco.pacing.adaptive import RoundPlan
+from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.schedule import Average, Clocks, SyncTimes
+from p2pdiloco.planning import scaling
+from p2pdiloco.planning.adaptive import RoundPlan
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig

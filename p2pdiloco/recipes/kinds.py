@@ -72,7 +72,7 @@ def secured() -> Recipe:
 
 def scaled() -> Recipe:
     """Sparse, adaptive rounds in which a member alone trains much as it would without merges. See
-    `pacing/scaling.py` for how the settings grow with the swarm."""
+    `planning/scaling.py` for how the settings grow with the swarm."""
     return secured() | {
         "inner.autoscale": True,
         "inner.schedule": "linear",

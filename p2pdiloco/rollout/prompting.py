@@ -12,7 +12,7 @@ from functools import cached_property
 from pydantic import JsonValue
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import one_line
 from p2pdiloco.rollout.tool_calls import ToolFormat, involves_tools

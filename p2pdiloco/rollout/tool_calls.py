@@ -19,7 +19,7 @@ from typing import Protocol
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 from p2pdiloco.data.records import Message
 from p2pdiloco.rollout.call_syntax import (
     CALLS_MAX,

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.orders import Amendment, Finish, Revocation, amendment_of, fingerprint
 from p2pdiloco.protocol.state import Condition

@@ -10,9 +10,9 @@ from typing import Any
 
 from p2pdiloco import recipes
 from p2pdiloco.node import Node
-from p2pdiloco.pacing.adaptive import Payloads
-from p2pdiloco.pacing.link_budget import DENSE
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning.adaptive import Payloads
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS

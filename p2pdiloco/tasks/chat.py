@@ -1,7 +1,7 @@
 """The task `chat`: predict the assistant's turns of conversations.
 
-The template is applied and the answers are marked when the shards are made (`data/chat.py`), so
-steps and scores are those of text with fewer targets.
+The template is applied and the answers are marked when the shards are made (`data/chat/`), so
+steps and evaluations are those of text with fewer targets.
 """
 
 from collections.abc import Iterator, Sequence
@@ -10,7 +10,7 @@ from statistics import median
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.chat import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.tasks.base import Prompt

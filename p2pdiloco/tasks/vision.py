@@ -10,7 +10,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.dealt_stream import DealtStream
-from p2pdiloco.data.image_shards import ImageShard, ImageStream
+from p2pdiloco.data.images.shards import ImageShard, ImageStream
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes

@@ -7,7 +7,6 @@ import sys
 import tempfile
 from collections.abc import Callable
 from datetime import timedelta
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -29,8 +28,7 @@ def on_two_ranks(function: Callable[..., None], *arguments: object) -> None:
         tempfile.TemporaryFile() as job,
         tempfile.TemporaryFile() as output,
     ):
-        module = Path(function.__code__.co_filename).stem
-        job.write(json.dumps([module, function.__name__, arguments, folder]).encode())
+        job.write(json.dumps([function.__module__, function.__name__, arguments, folder]).encode())
         job.seek(0)
         first = Forked().fork(__name__, [output.fileno(), job.fileno()])
         try:

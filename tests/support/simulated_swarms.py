@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from p2pdiloco.pacing.gossip import MixSizes
+from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.strategies.gossip.topology import everybody

@@ -9,8 +9,8 @@ from dataclasses import replace
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.options.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
 
 LEAD_VERSIONS = 2

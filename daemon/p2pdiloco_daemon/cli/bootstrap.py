@@ -19,17 +19,17 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.check import resolve_draft
-from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
-from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.peer_place import free_port
-from p2pdiloco_daemon.cli.ports import (
+from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
+from p2pdiloco_daemon.cli.options.numbers import count_of
+from p2pdiloco_daemon.cli.options.ports import (
     add_announce_option,
     add_upnp_option,
     announced_addresses,
     port_number,
     require_free,
 )
-from p2pdiloco_daemon.cli.tries import directory_for, note_given_keys
+from p2pdiloco_daemon.cli.runs.peer_place import free_port
+from p2pdiloco_daemon.cli.runs.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import (

@@ -15,7 +15,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.numbers import count_of
+from p2pdiloco_daemon.cli.options.numbers import count_of
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -102,7 +102,7 @@ def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
 
 
 def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
-    from p2pdiloco.data.images import open_images, prepare_images
+    from p2pdiloco.data.images.reader import open_images, prepare_images
     from p2pdiloco_daemon.preflight.vision_build import architecture_of
 
     data, report = inputs.draft.data, inputs.report

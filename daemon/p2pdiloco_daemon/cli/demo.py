@@ -23,10 +23,15 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco_daemon.cli.drafts import checkpoint_of, data_of, pretrained_draft, vision_draft
+from p2pdiloco_daemon.cli.drafting.drafts import (
+    checkpoint_of,
+    data_of,
+    pretrained_draft,
+    vision_draft,
+)
 from p2pdiloco_daemon.cli.new import write_draft
-from p2pdiloco_daemon.cli.numbers import count_of, positive_number_of
-from p2pdiloco_daemon.cli.ports import port_number, require_free
+from p2pdiloco_daemon.cli.options.numbers import count_of, positive_number_of
+from p2pdiloco_daemon.cli.options.ports import port_number, require_free
 from p2pdiloco_daemon.demo import orders, reading
 from p2pdiloco_daemon.demo.digits import write_digits
 from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory

@@ -11,7 +11,8 @@ from typing import get_args
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
-from p2pdiloco_daemon.cli.local_runs import (
+from p2pdiloco_daemon.cli.options.ports import host_and_port, require_free
+from p2pdiloco_daemon.cli.runs.local_runs import (
     Need,
     NoRunError,
     Purpose,
@@ -19,9 +20,8 @@ from p2pdiloco_daemon.cli.local_runs import (
     local_peers,
     take_directory,
 )
-from p2pdiloco_daemon.cli.node_client import read_status
-from p2pdiloco_daemon.cli.node_place import place_for_member
-from p2pdiloco_daemon.cli.ports import host_and_port, require_free
+from p2pdiloco_daemon.cli.runs.node_client import read_status
+from p2pdiloco_daemon.cli.runs.node_place import place_for_member
 from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.doctor.device_check import NO_GPU, examine_device

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.freshness import newest_peer, saved_progress, why_not_final
-from p2pdiloco_daemon.cli.local_runs import (
+from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress, why_not_final
+from p2pdiloco_daemon.cli.runs.local_runs import (
     LocalPeer,
     LocalRun,
     Need,

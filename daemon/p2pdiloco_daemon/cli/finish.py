@@ -12,8 +12,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.numbers import token_count
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.cli.options.numbers import token_count
+from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
 
 COOL_DOWN_SHARE = Fraction(1, 5)

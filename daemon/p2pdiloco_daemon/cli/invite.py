@@ -8,7 +8,7 @@ from itertools import groupby, islice
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
 from p2pdiloco_daemon.first_peer.messages import SHARED_INVITE
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE

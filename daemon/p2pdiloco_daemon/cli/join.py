@@ -7,16 +7,16 @@ import argparse
 from contextlib import suppress
 from functools import partial
 
-from p2pdiloco_daemon.cli.kept_options import Typed, add_forget_option, recall_options
-from p2pdiloco_daemon.cli.limit_flags import add_limit_flags
-from p2pdiloco_daemon.cli.local_runs import add_run_choice
-from p2pdiloco_daemon.cli.numbers import count_of
-from p2pdiloco_daemon.cli.ports import (
+from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
+from p2pdiloco_daemon.cli.options.numbers import count_of
+from p2pdiloco_daemon.cli.options.ports import (
     add_announce_option,
     add_upnp_option,
     host_and_port,
     port_number,
 )
+from p2pdiloco_daemon.cli.runs.local_runs import add_run_choice
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, SERVE_HOURS_MAX
 from p2pdiloco_daemon.rl.user_code.consent import digest_prefix

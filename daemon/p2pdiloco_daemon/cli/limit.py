@@ -7,8 +7,8 @@ from dataclasses import asdict
 from rich.filesize import decimal
 
 from p2pdiloco.limits.amounts import bytes_text
-from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
-from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags, given_limits
+from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
 from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY

@@ -132,7 +132,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         queue_output()  # before any library is imported and takes hold of a stream
     parser = build_parser(typed)
     if _READ_INVITES.intersection(typed):
-        from p2pdiloco_daemon.cli.invite_argument import with_whole_invite
+        from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
 
         words = with_whole_invite(words)
     arguments, unknown = parser.parse_known_args(words)

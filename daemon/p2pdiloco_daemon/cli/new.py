@@ -19,8 +19,8 @@ from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, Preset, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.columns import settled_columns
-from p2pdiloco_daemon.cli.drafts import (
+from p2pdiloco_daemon.cli.drafting.columns import settled_columns
+from p2pdiloco_daemon.cli.drafting.drafts import (
     data_of,
     eval_paths_of,
     pretrained_draft,
@@ -28,10 +28,10 @@ from p2pdiloco_daemon.cli.drafts import (
     suggests_vision,
     vision_draft,
 )
-from p2pdiloco_daemon.cli.earlier import find_start
-from p2pdiloco_daemon.cli.fitting import fitted, has_config
-from p2pdiloco_daemon.cli.numbers import positive_number_of, token_count
-from p2pdiloco_daemon.cli.settings import (
+from p2pdiloco_daemon.cli.drafting.earlier import find_start
+from p2pdiloco_daemon.cli.drafting.fitting import fitted, has_config
+from p2pdiloco_daemon.cli.options.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.cli.options.settings import (
     COLUMN_KEYS,
     add_setting_options,
     settings_in,

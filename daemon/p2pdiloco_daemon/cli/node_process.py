@@ -32,10 +32,10 @@ from p2pdiloco.protocol.names import checked_name
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.limit_flags import given_limits
-from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.cli.node_place import place_for_member
-from p2pdiloco_daemon.cli.ports import announced_addresses, require_free
+from p2pdiloco_daemon.cli.options.limit_flags import given_limits
+from p2pdiloco_daemon.cli.options.ports import announced_addresses, require_free
+from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.cli.runs.node_place import place_for_member
 from p2pdiloco_daemon.limits.backends import TORCH, require_backend
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended

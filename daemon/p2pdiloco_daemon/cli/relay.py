@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
-from p2pdiloco_daemon.cli.ports import (
+from p2pdiloco_daemon.cli.options.ports import (
     add_announce_option,
     add_upnp_option,
     announced_addresses,

@@ -2,7 +2,7 @@
 
 import argparse
 
-from p2pdiloco_daemon.cli.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

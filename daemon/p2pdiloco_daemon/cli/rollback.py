@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Amendment, Rollback
-from p2pdiloco_daemon.cli.local_runs import Purpose
-from p2pdiloco_daemon.cli.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.runs.local_runs import Purpose
+from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS

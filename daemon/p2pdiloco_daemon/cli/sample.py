@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.numbers import count_of
+from p2pdiloco_daemon.cli.options.numbers import count_of
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.local_runs import Need, add_run_choice, take_directory
+from p2pdiloco_daemon.cli.runs.local_runs import Need, add_run_choice, take_directory
 from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import why_ended
 from p2pdiloco_daemon.service.job import (

@@ -12,8 +12,8 @@ from rich.filesize import decimal
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.local_runs import LocalRun, Need, Purpose, run_of
-from p2pdiloco_daemon.cli.node_client import (
+from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need, Purpose, run_of
+from p2pdiloco_daemon.cli.runs.node_client import (
     Target,
     add_target_options,
     default_target,
@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not (main := status or first_peer):
         assert local
         # imported late: a running node needs none of pydantic and the storage
-        from p2pdiloco_daemon.cli.saved_status import show_saved
+        from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 
         return show_saved(local, arguments.json)
     if arguments.json:

@@ -19,12 +19,12 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
-from p2pdiloco_daemon.cli.limit_flags import add_limit_flags, given_limits
 from p2pdiloco_daemon.cli.new import add_draft_options
-from p2pdiloco_daemon.cli.node_place import reserve_for_owner
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags, given_limits
+from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
+from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
-from p2pdiloco_daemon.cli.tries import directory_for, owner_of
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path

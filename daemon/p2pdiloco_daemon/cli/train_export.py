@@ -14,8 +14,8 @@ from pydantic import BaseModel
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.cli.freshness import newest_peer, saved_progress
-from p2pdiloco_daemon.cli.local_runs import ID_DIGITS, run_of
+from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.cli.runs.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
 from p2pdiloco_daemon.export.launch import PUSH
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, write_model

@@ -28,8 +28,8 @@ from p2pdiloco_daemon.cli.new import (
     name_from,
     write_draft,
 )
-from p2pdiloco_daemon.cli.settings import COLUMN_KEYS, settings_in, with_settings
-from p2pdiloco_daemon.cli.tries import directory_for
+from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, settings_in, with_settings
+from p2pdiloco_daemon.cli.runs.tries import directory_for
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.first_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE

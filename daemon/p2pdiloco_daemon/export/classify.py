@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForImageClassification
 
-from p2pdiloco.data.image_decoding import decode_image
+from p2pdiloco.data.images.decoding import decode_image
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.errors import UserError

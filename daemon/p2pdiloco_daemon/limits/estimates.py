@@ -24,9 +24,9 @@ from p2pdiloco.models.fit import (
 )
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.pacing.adaptive import DENSITY_MAX
-from p2pdiloco.pacing.fixed_share import SYNCS_PER_PERIOD_MIN
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.planning.adaptive import DENSITY_MAX
+from p2pdiloco.planning.fixed_share import SYNCS_PER_PERIOD_MIN
+from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards

@@ -6,8 +6,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Protocol
 
 from p2pdiloco.display import short_id
-from p2pdiloco.pacing.gain import GainWarning
 from p2pdiloco.pacing.pacer import Pacer
+from p2pdiloco.planning.gain import GainWarning
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.membership import Member

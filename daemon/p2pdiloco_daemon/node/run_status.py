@@ -7,8 +7,8 @@ from typing import assert_never
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
-from p2pdiloco.pacing.gain import GainEstimate
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.planning.gain import GainEstimate
+from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback, Start
 from p2pdiloco.protocol.state import Condition, CoreState

@@ -10,8 +10,8 @@ from pathlib import Path
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
-from p2pdiloco.data.chat import end_of_turn_ids
-from p2pdiloco.data.image_folders import look_like_images
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.preparation import Preparation

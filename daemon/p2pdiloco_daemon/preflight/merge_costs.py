@@ -8,10 +8,10 @@ from pydantic import BaseModel
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import DENSE_WIRE
-from p2pdiloco.pacing.adaptive import Measurements, RoundPlan, Scale, plan_rounds
-from p2pdiloco.pacing.gossip import DENSITY_USUAL, plan_mixes
-from p2pdiloco.pacing.link_budget import DENSE, merge_density
-from p2pdiloco.pacing.rollouts import plan_waits
+from p2pdiloco.planning.adaptive import Measurements, RoundPlan, Scale, plan_rounds
+from p2pdiloco.planning.gossip import DENSITY_USUAL, plan_mixes
+from p2pdiloco.planning.link_budget import DENSE, merge_density
+from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import follows_links, mix_sizes
 from p2pdiloco.strategies.settings import payloads_of, sync_times_of

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from pydantic import BaseModel
 
-from p2pdiloco.pacing.gain import GainEstimate, remedies
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.planning.gain import GainEstimate, remedies
+from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_costs, plan_for
 

@@ -11,7 +11,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.fit import USABLE_SHARE, Precision
-from p2pdiloco.pacing.gain import GAIN_MIN, rounded_down
+from p2pdiloco.planning.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix

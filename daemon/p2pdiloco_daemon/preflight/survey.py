@@ -5,7 +5,7 @@ from itertools import islice
 
 from transformers import GenerationConfig, PretrainedConfig
 
-from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import num_characters, to_examples
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.reader import read_records

@@ -5,8 +5,8 @@ from pathlib import Path
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
-from p2pdiloco.data.image_shards import Classes, ImageSummary, write_image_shards
-from p2pdiloco.data.images import open_images, prepare_images, usual_side
+from p2pdiloco.data.images.reader import open_images, prepare_images, usual_side
+from p2pdiloco.data.images.shards import Classes, ImageSummary, write_image_shards
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes, vision
 from p2pdiloco.models.image_processing import ImageProcessing

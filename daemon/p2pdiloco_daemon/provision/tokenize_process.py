@@ -71,8 +71,8 @@ def _write_tokens(
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
     """The classes and the image processor are the run's."""
     # imported late: a run of text needs neither torch nor Pillow here
-    from p2pdiloco.data.image_shards import Classes, write_image_shards
-    from p2pdiloco.data.images import open_images, prepare_images
+    from p2pdiloco.data.images.reader import open_images, prepare_images
+    from p2pdiloco.data.images.shards import Classes, write_image_shards
     from p2pdiloco.models.image_processing import ImageProcessing
     from p2pdiloco.models.vision import checkpoint_config, classes_of
 

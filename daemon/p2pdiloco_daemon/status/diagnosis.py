@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from p2pdiloco.pacing.gain import GainEstimate, remedies
+from p2pdiloco.planning.gain import GainEstimate, remedies
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.figures import plural

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Annotated, Self
 
-from p2pdiloco.pacing.adaptive import RoundPlan
-from p2pdiloco.pacing.gossip import MixPlan
+from p2pdiloco.planning.adaptive import RoundPlan
+from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco_daemon.status.figures import Figure, Metric
 
 

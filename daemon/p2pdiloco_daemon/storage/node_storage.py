@@ -31,7 +31,7 @@ from p2pdiloco.optim.fragment_state import (
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica, StaleBaseError
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight

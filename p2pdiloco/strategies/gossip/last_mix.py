@@ -11,7 +11,7 @@ higher for each partner, so that the mean of the most members is the one that is
 
 from dataclasses import dataclass, field
 
-from p2pdiloco.pacing.gossip import MixSizes
+from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence

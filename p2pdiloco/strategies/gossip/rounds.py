@@ -17,7 +17,7 @@ With `factored` it waits for K outer gradients, ours included, and then for the 
 partner counts as the identity at both ends; the paper does not treat that case. Mix2 cannot be a
 quorum merge, because a record vouches for a state, and here every node's state differs.
 
-In an adaptive run H, the density and the rounds that have a Mix2 follow `pacing/gossip.py`. Its
+In an adaptive run H, the density and the rounds that have a Mix2 follow `planning/gossip.py`. Its
 last round waits for nobody, since `last_mix.py` follows.
 """
 
@@ -27,8 +27,8 @@ from dataclasses import dataclass
 from enum import Enum
 
 from p2pdiloco.display import short_id
-from p2pdiloco.pacing.gossip import MixPlan
 from p2pdiloco.pacing.schedule import grace_s
+from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence

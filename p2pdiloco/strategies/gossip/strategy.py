@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.pacing.adaptive import Measurements, Scale
-from p2pdiloco.pacing.gossip import plan_mixes
+from p2pdiloco.planning.adaptive import Measurements, Scale
+from p2pdiloco.planning.gossip import plan_mixes
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress

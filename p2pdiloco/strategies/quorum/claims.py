@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple
 
-from p2pdiloco.pacing.adaptive import STEP_MIN_S
+from p2pdiloco.planning.adaptive import STEP_MIN_S
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.state import CoreState

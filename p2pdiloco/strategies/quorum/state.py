@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import product
 
-from p2pdiloco.pacing import adaptive, scaling, schedule
-from p2pdiloco.pacing.link_budget import DENSE, PERIOD_LONG_S, merge_density
-from p2pdiloco.pacing.rollouts import plan_waits
+from p2pdiloco.pacing import schedule
+from p2pdiloco.planning import adaptive, scaling
+from p2pdiloco.planning.link_budget import DENSE, PERIOD_LONG_S, merge_density
+from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Heard, Member, weight

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli import node_client
+from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.storage import directories
 
 

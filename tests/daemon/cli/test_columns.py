@@ -20,7 +20,7 @@ from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli import columns
+from p2pdiloco_daemon.cli.drafting import columns
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
 

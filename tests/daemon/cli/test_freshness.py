@@ -7,9 +7,9 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.protocol.orders import Amendment, Finish
-from p2pdiloco_daemon.cli.freshness import newest_peer, why_not_final
-from p2pdiloco_daemon.cli.local_runs import run_of
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.runs.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.cli.runs.local_runs import run_of
 from p2pdiloco_daemon.export import checkpoint
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path
 from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model

@@ -9,9 +9,9 @@ import pytest
 
 from p2pdiloco.limits.settings import NAMES
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli import node_client
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.node_process import handover_options
+from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory

@@ -14,8 +14,8 @@ from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
-from p2pdiloco_daemon.cli.local_runs import Need, Purpose, local_peers, take_directory
 from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, local_peers, take_directory
 from p2pdiloco_daemon.limits.files import load_record, note_page
 from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
@@ -166,7 +166,7 @@ def test_status_shows_a_first_peer_alone_and_beside_its_node(
         2: page_status().to_json() | of_run | {"sentence": "Training."},
     }
     monkeypatch.setattr(status, "read_status", pages.__getitem__)
-    monkeypatch.setattr("p2pdiloco_daemon.cli.node_client.is_listening", lambda port: True)
+    monkeypatch.setattr("p2pdiloco_daemon.cli.runs.node_client.is_listening", lambda port: True)
     first_peer, node = MONDAY.first_peer(page_url="http://127.0.0.1:1/"), MONDAY.node()
 
     def shown(*words: str) -> str:

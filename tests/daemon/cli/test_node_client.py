@@ -14,8 +14,9 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli import doctor, export, leave, node_client, node_process, service
+from p2pdiloco_daemon.cli import doctor, export, leave, node_process, service
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits.files import load_record, note_page
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories

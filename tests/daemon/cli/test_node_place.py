@@ -13,8 +13,8 @@ from p2pdiloco.errors import DirectoryInUseError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join, node_process
-from p2pdiloco_daemon.cli.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.cli.node_place import reserve_for_owner
+from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE

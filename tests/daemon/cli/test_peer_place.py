@@ -13,7 +13,7 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.attach.owner import new_run
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.cli.tries import directory_for, owner_of
+from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.storage.files import lock_directory

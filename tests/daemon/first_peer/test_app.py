@@ -37,7 +37,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.cli.ports import announced_address
+from p2pdiloco_daemon.cli.options.ports import announced_address
 from p2pdiloco_daemon.first_peer import order_delivery
 from p2pdiloco_daemon.first_peer.app import run_first_peer
 from p2pdiloco_daemon.first_peer.context import FirstPeerOptions

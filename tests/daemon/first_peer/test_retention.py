@@ -25,8 +25,8 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli import owner
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.runs import owner
 from p2pdiloco_daemon.first_peer import retention
 from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, write_members

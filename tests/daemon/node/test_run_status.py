@@ -20,7 +20,7 @@ from protocol_builders import (
 )
 
 from p2pdiloco.node import Node
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion

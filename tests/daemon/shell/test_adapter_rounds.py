@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP, distance, drifting_swarm, member
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
 

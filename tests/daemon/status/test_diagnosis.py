@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pdiloco.pacing.gain import GainEstimate
+from p2pdiloco.planning.gain import GainEstimate
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diagnose

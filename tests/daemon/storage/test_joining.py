@@ -12,7 +12,7 @@ from tiny_run import FRAGMENTS, GENESIS, A, B, open_node, open_storage
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import VirtualNetwork
 from p2pdiloco.node import Node
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events, state_fetcher
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco_daemon.peers import download

@@ -6,7 +6,7 @@ import pytest
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer
 

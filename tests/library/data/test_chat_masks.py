@@ -8,7 +8,7 @@ from token_builders import CALLS, PROMPT, chatml, each, small_tokenizer, tool_tu
 from tokenizers import AddedToken
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat import end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import to_examples
 from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.errors import UserError
@@ -192,7 +192,7 @@ def test_thousands_of_turns_take_a_few_renderings() -> None:
 
 
 def test_turns_with_tools_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pdiloco.data.chat.IRREGULAR_TURNS_MAX", 3)
+    monkeypatch.setattr("p2pdiloco.data.chat.rendering.IRREGULAR_TURNS_MAX", 3)
     with pytest.raises(UserError, match="more than 3 turns"):
         learnt(small_tokenizer(OWN_CALL_END), Conversation(tool_turns() * 2, ""))
 

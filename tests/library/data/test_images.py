@@ -14,11 +14,11 @@ import pytest
 from image_builders import CLASSES, photo, write_photos
 from PIL import ExifTags, Image
 
-from p2pdiloco.data import image_shards
-from p2pdiloco.data.image_decoding import decode_image
-from p2pdiloco.data.image_folders import look_like_images
-from p2pdiloco.data.image_shards import Classes, ImageShard, ImageStream, write_image_shards
-from p2pdiloco.data.images import open_images, prepare_images
+from p2pdiloco.data.images import shards as image_shards
+from p2pdiloco.data.images.decoding import decode_image
+from p2pdiloco.data.images.folders import look_like_images
+from p2pdiloco.data.images.reader import open_images, prepare_images
+from p2pdiloco.data.images.shards import Classes, ImageShard, ImageStream, write_image_shards
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport, Pixels
 from p2pdiloco.data.shards import Shard

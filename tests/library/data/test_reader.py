@@ -23,7 +23,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyarrow import ipc, parquet
 
-from p2pdiloco.data import json_rows, unpacking
+from p2pdiloco.data.formats import json_rows, unpacking
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX
 from p2pdiloco.data.paths import find_files, locate
 from p2pdiloco.data.reader import PIECE_CHARACTERS_MAX, read_records

@@ -7,7 +7,7 @@ from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector, decode, encode
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.optim.merge import merge, norm, norm_of_parts
 from p2pdiloco.optim.merge_payload import merge_payload
-from p2pdiloco.pacing.link_budget import merge_density
+from p2pdiloco.planning.link_budget import merge_density
 
 
 def fragment(size: int) -> Fragment:

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from protocol_builders import TIMES, B, C, D, Script, training
 
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Send
 from p2pdiloco.protocol.ids import PeerId

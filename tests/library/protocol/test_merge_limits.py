@@ -6,8 +6,8 @@ import pytest
 from protocol_builders import RUN, A, B, C, D, FakeSigner, attested_record, protocol_4
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.pacing.adaptive import Payloads
-from p2pdiloco.pacing.gain import MERGES_MIN
+from p2pdiloco.planning.adaptive import Payloads
+from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.merge_limits import (
     PLANNED_STEPS_MAX,

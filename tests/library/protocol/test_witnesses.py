@@ -7,6 +7,7 @@ from functools import cache
 import pytest
 from protocol_builders import make_heartbeat
 
+from benchmarks.harness.takeover_trials import new_members
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import wire, witnesses
 from p2pdiloco.protocol.ids import PeerId
@@ -14,7 +15,6 @@ from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.protocol.merge_limits import is_attested
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.simulation.machine import KeyedSigner, credential_for, invite_key
-from p2pdiloco.simulation.takeover import new_members
 
 
 @cache

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
+from benchmarks.harness.misconduct import framing
 from p2pdiloco.protocol.wire import Heartbeat, Message
 from p2pdiloco.simulation.machine import Conduct
-from p2pdiloco.simulation.misconduct import framing
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.state import QuorumState

@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import Heartbeat, Message, Sighting
-from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.faults import Crash, Partition
-from p2pdiloco.simulation.machine import Conduct
-from p2pdiloco.simulation.misconduct import (
+from benchmarks.harness.misconduct import (
     INFLATION,
     lineages,
     run_framing_trial,
     run_misconduct_trial,
 )
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.wire import Heartbeat, Message, Sighting
+from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.faults import Crash, Partition
+from p2pdiloco.simulation.machine import Conduct
 from p2pdiloco.simulation.order_trials import new_world
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World

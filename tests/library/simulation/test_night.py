@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from seeds import seeds
 
+from benchmarks.harness.takeover_trials import ATTACKS, Forger
 from p2pdiloco.simulation.faults import Crash, Hang, Sleep
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, run_night_trial
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.takeover import ATTACKS, Forger
 from p2pdiloco.simulation.world import World
 
 EXHAUSTIVE = pytest.mark.exhaustive

@@ -3,10 +3,10 @@
 import pytest
 from seeds import seeds
 
+from benchmarks.harness.rollback_trials import keep_state, rollback_world, run_rollback_trial
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.rollback_trials import keep_state, rollback_world, run_rollback_trial
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.orders import Finish

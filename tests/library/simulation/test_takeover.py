@@ -5,6 +5,13 @@ from functools import partial
 
 import pytest
 
+from benchmarks.harness.takeover_trials import (
+    ATTACKS,
+    Forger,
+    new_members,
+    run_churn_trial,
+    run_takeover_trial,
+)
 from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.events import ModelScored
 from p2pdiloco.protocol.lineage import Record
@@ -14,13 +21,6 @@ from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.faults import FullDisk, Partition
 from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.takeover import (
-    ATTACKS,
-    Forger,
-    new_members,
-    run_churn_trial,
-    run_takeover_trial,
-)
 from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import EPOCH_S, World
 from p2pdiloco.strategies.quorum import lone_work, validation

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from protocol_builders import BOOT, A, B, C, D, Script, head_of, make_record, training
 
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId

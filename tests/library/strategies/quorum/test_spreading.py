@@ -15,7 +15,7 @@ from protocol_builders import (
     training,
 )
 
-from p2pdiloco.pacing.adaptive import Payloads
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, CatchUp, FetchRecords, Send
 from p2pdiloco.protocol.ids import PeerId

@@ -19,7 +19,7 @@ from benchmarks.harness.drifting_trainer import (
 )
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.merge import norm
-from p2pdiloco.pacing.link_budget import DENSE
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.orders import Amendment, Finish

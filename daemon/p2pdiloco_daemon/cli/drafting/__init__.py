@@ -1,0 +1,1 @@
+"""Turns a model and data into the draft of a run spec. Start with `drafts.py`."""

@@ -1,0 +1,174 @@
+"""Builds a draft from the options `--model` and `--data`.
+
+`base` is the folder of the spec file: relative paths are rewritten to start there, and without one
+they become absolute.
+"""
+
+import glob
+import json
+import os
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco.data.images.folders import LAYOUT, look_like_images
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl, new_model, sequence_length_for
+from p2pdiloco.recipes.inner import width_in
+from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
+from p2pdiloco_daemon.system.import_failures import import_failure
+
+_HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
+_HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+_FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
+
+
+def pretrained_draft(
+    name: str, model: str, data: DataSpec, adapter: AdapterSpec | None, base: Path | None
+) -> RunSpec:
+    """Returns a draft that fine-tunes `model`, a folder or a name on the hub. Warns if the model's
+    width, which sets the learning rate, cannot be found."""
+    checkpoint, folder = checkpoint_of(model, base), Path(os.path.expanduser(model))
+    try:
+        config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
+        problem = "names no width"
+    except Exception as error:  # whichever HTTP library the hub client uses
+        if import_failure(error):
+            raise
+        config, problem = {}, f"cannot be read ({one_line(error)})"
+    if (width := width_in(config)) is None:
+        print(
+            f"warning: config.json of {model} {problem}, so inner.learning_rate is that of a "
+            "small model; lower it for a large one",
+            file=sys.stderr,
+        )
+    return fine_tuning(name, checkpoint, data, adapter, sequence_length_for(config), width)
+
+
+def checkpoint_of(model: str, base: Path | None) -> str:
+    """Returns the value of model.checkpoint for `model`."""
+    folder = os.path.expanduser(model)
+    if os.path.isdir(folder):
+        return seen_from(base, model)
+    if model.endswith(".gguf"):
+        raise UserError(
+            f"--model {model}: GGUF cannot be trained; name the checkpoint that it was made from"
+        )
+    if os.path.exists(folder) or (hub_name := hub_name_in(model)) is None:
+        raise UserError(
+            f"--model {model}: expected a folder with config.json, or a name on the hub"
+        )
+    return hub_name
+
+
+def vision_draft(
+    name: str,
+    model: str | None,
+    preset: Preset | None,
+    data: DataSpec,
+    adapter: AdapterSpec | None,
+    base: Path | None,
+) -> RunSpec:
+    """Returns a draft that classifies images, with the pretrained `model` or else a new one."""
+    if not (data.paths or data.dataset):
+        sample = ", as a sample that fixes the classes" if data.source == "own" else ""
+        raise UserError(f"the task vision needs --data{sample}: a folder that has {LAYOUT}")
+    if model is not None:
+        return for_images(pretrained_draft(name, model, data, adapter, base))
+    if preset and preset not in VISION_PRESETS:
+        raise UserError(
+            f"--preset {preset} is a language model; for images choose "
+            f"{' or '.join(VISION_PRESETS)}"
+        )
+    return new_model(name, preset, data, "vision")
+
+
+def rl_draft(
+    name: str,
+    model: str,
+    adapter: AdapterSpec | None,
+    code: str,
+    prompts: str | None,
+    base: Path | None,
+) -> RunSpec:
+    """Returns a draft in which `model` learns from the rewards in `code`. No hub is asked."""
+    length = sequence_length_for(_config_in(model))
+    pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
+    files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
+    for key, path in files.items():
+        if not os.path.exists(os.path.expanduser(path)):
+            raise UserError(f"--{key} {path}: no such file")
+    keys = {key: seen_from(base, path) for key, path in files.items()}
+    return for_rl(pretrained, **keys)
+
+
+def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:
+    """Returns whether the preset, the model's folder or the data is for images. No hub is asked."""
+    if preset:
+        return preset in VISION_PRESETS
+    match _config_in(model) if model else None:
+        case {"architectures": [str(name), *_]} if "ForImageClassification" in name:
+            return True
+    return look_like_images(paths, Path())
+
+
+def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) -> DataSpec:
+    """Returns the table [data]. A single owner/name that is no file is a dataset on the hub."""
+    missing = [name for name in names if not _exists(name)]
+    if missing:
+        dataset = hub_name_in(missing[0]) or ""
+        if len(names) == 1 and not is_own and "/" in dataset and not _FILE_ENDING.search(dataset):
+            return DataSpec(source="datasets", dataset=dataset)
+        raise UserError(f"--data {missing[0]}: no such file or folder")
+    paths = tuple(seen_from(base, name) for name in names)
+    return DataSpec(source="own" if is_own else "files" if paths else "kjv", paths=paths)
+
+
+def eval_paths_of(names: Sequence[str], base: Path | None) -> tuple[str, ...]:
+    """Returns the value of data.eval_paths."""
+    if missing := [name for name in names if not _exists(name)]:
+        raise UserError(
+            f"--eval-data {missing[0]}: no such file or folder; it takes files on this machine"
+        )
+    return tuple(seen_from(base, name) for name in names)
+
+
+def _exists(pattern: str) -> bool:
+    expanded = os.path.expanduser(pattern)
+    return os.path.exists(expanded) or any(glob.iglob(expanded, recursive=True))
+
+
+def hub_name_in(text: str) -> str | None:
+    """Extracts a hub name from the name itself or the URL of its page."""
+    name = _HUB_URL.sub("", text.strip())
+    return name if _HUB_NAME.fullmatch(name) else None
+
+
+def seen_from(base: Path | None, name: str) -> str:
+    if any("\ud800" <= character <= "\udfff" for character in name):
+        raise UserError(f"the path {name!r} is not UTF-8, which a spec must be; rename it")
+    if name.startswith(("/", "~")):
+        return name
+    return os.path.relpath(name, os.path.realpath(base)) if base else os.path.abspath(name)
+
+
+def _config_in(folder: str) -> Mapping[str, object]:
+    """Returns the folder's config, or an empty one if it has no valid one."""
+    with suppress(OSError, ValueError):
+        return _read_config(Path(os.path.expanduser(folder), "config.json"))
+    return {}
+
+
+def _read_config(path: Path) -> Mapping[str, object]:
+    if not isinstance(config := json.loads(path.read_bytes()), dict):
+        raise ValueError("it is no JSON object")
+    return config
+
+
+def _fetch(hub_name: str) -> Path:
+    """Returns the model's config.json in the hub's cache, which also serves without a network."""
+    from huggingface_hub import hf_hub_download  # imported late: most commands do without
+
+    return Path(hf_hub_download(hub_name, "config.json"))

@@ -1,0 +1,1 @@
+"""Options that several commands share. `settings.py` has those that set a key of the spec."""

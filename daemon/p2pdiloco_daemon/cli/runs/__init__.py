@@ -1,0 +1,1 @@
+"""Finds the runs on this machine, and talks to their peers. Start with `local_runs.py`."""

@@ -1,0 +1,176 @@
+"""Reads how far the model in a directory is, and whether it is its run's final one."""
+
+import json
+import shlex
+from contextlib import suppress
+from dataclasses import dataclass
+from math import floor
+from pathlib import Path
+from typing import Any
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.cli.runs.local_runs import DAMAGE, LocalPeer, LocalRun, Need
+from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
+from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.replay import saved_heads
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedProgress:
+    """The model that a peer has saved."""
+
+    peer: LocalPeer
+    has_model: bool = False
+    num_merges: int = 0
+    epoch: int = 0
+    """The number of the last rollback that it follows."""
+    tokens: int = 0
+    unit: str = "token"
+    end_tokens: int | None = None
+    is_at_end: bool = False
+    """Whether the run's end is reached, or was ordered."""
+    is_final: bool = False
+
+    @property
+    def percent(self) -> float | None:
+        end = self.end_tokens
+        return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
+
+    @property
+    def words(self) -> str:
+        if self.end_tokens:
+            return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
+        merged = f"{self.tokens:,} {self.unit}s merged"
+        if self.num_merges and not self.tokens:  # the gossip of 0.1.0 counted none
+            merged = plural(self.num_merges, "merge")
+        return merged if self.is_at_end else f"{merged}, no end set"
+
+
+def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
+    """Takes the end from the orders of the run's first peer too. Raises UserError for damage."""
+    directory = peer.directory
+    signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
+    if signed is None:
+        return SavedProgress(peer=peer)
+    heads = list(saved_heads(directory))
+    spec, log = signed.spec, _orders(signed, run)
+    tokens = min((weight.tokens_total for _, weight in heads), default=0)
+    if spec.sync.gossips:
+        tokens = _tallied(directory) // spec.sync.num_fragments
+    end = log.amendment.end_instead_of(spec.end_tokens)
+    is_at_end = log.has_finish or (end is not None and tokens >= end)
+    return SavedProgress(
+        peer=peer,
+        has_model=len(heads) == spec.sync.num_fragments,
+        num_merges=sum(version for version, _ in heads),
+        epoch=min((weight.epoch for _, weight in heads), default=0),
+        tokens=tokens,
+        unit=spec.traits.unit,
+        end_tokens=end,
+        is_at_end=is_at_end,
+        is_final=is_at_end and _has_finished(peer) and not _may_have_missed_the_end(peer, run),
+    )
+
+
+def newest_peer(run: LocalRun) -> LocalPeer:
+    """Returns the peer with the newest model. Among equals it is the first peer, which has the
+    longest average and knows whom to credit."""
+    if len(run.peers) == 1:
+        return run.peers[0]
+    return max(_readable(run), key=lambda s: (_rank(s), not s.peer.is_node)).peer
+
+
+def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
+    """Says how far the model of `source` is, and where a newer one is or may be."""
+    own, best = saved_progress(source, run), max(_readable(run), key=_rank)
+    if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
+        return None
+    if _rank(best) > _rank(own):
+        which = "the final one" if best.is_final else "a newer one"
+        advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
+    else:
+        owners = None if source.is_running else run.peer(Need.FIRST_PEER)
+        advice = _advice(owners or source, own.is_at_end)
+    return f"this is not the final model of the run ({own.words}); {advice}"
+
+
+def _advice(source: LocalPeer, is_at_end: bool) -> str:
+    members = (read_members(source.directory) or MembersFile()).members
+    if source.is_running and (source.is_node or any(each.is_alive for each in members)):
+        return "the run goes on, so export again once it is finished"
+    if source.is_node:
+        return "`p2pdiloco join` fetches what the others have learnt since, and goes on"
+    fetch = "keep the first peer running" if source.is_running else "start the first peer again"
+    doubt = "no member has confirmed it as the last. " if is_at_end else ""
+    if not members:
+        return f"{doubt}no member has taken part yet"
+    return (
+        f"{doubt}its {plural(len(members), 'member')} may hold a newer one: {fetch}, and have one "
+        "of them run `p2pdiloco join`"
+    )
+
+
+def _readable(run: LocalRun) -> list[SavedProgress]:
+    """A damaged directory counts as empty, so that it does not hide a sound one."""
+    found = []
+    for peer in run.peers:
+        try:
+            found.append(saved_progress(peer, run))
+        except UserError:
+            found.append(SavedProgress(peer=peer))
+    return found
+
+
+def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
+    """A rollback, the run's end and the seal outrank merges, which a node may have made alone."""
+    is_sealed = saved.is_final and not saved.peer.is_node
+    return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
+
+
+def _may_have_missed_the_end(peer: LocalPeer, run: LocalRun) -> bool:
+    """Whether this is the owner's node, and none of its partners has confirmed its model."""
+    if peer.is_node and run.peer(Need.FIRST_PEER):
+        with suppress(*DAMAGE):
+            core = _saved_core(peer.directory)
+            return "partners" in core and "confirmed" not in core
+    return False
+
+
+def _has_finished(peer: LocalPeer) -> bool:
+    if peer.is_node:
+        with suppress(UserError):  # a damaged file of limits must not keep the model in
+            if load_record(peer.directory).ended == "finished":
+                return True
+        return is_undelivered(peer.directory)
+    known = read_members(peer.directory) or MembersFile()
+    return known.is_finished if known.is_confirmed is None else known.is_confirmed
+
+
+def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
+    if first_peer := run.peer(Need.FIRST_PEER):
+        with suppress(UserError):  # the owner's commands tell of the damage
+            log = OwnerFiles(first_peer.directory, signed).orders()
+            if log.orders:
+                return log
+    logs = (load_orders(peer.directory, signed.run_id, signed.owner) for peer in run.peers)
+    return max(logs, key=lambda log: len(log.orders))
+
+
+def _saved_core(directory: Path) -> Any:
+    """Reads what `Node.save` gave last. Raises one of `DAMAGE`."""
+    return json.loads((directory / NODE_FILE).read_bytes())["core"]
+
+
+def _tallied(directory: Path) -> int:
+    """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
+    with suppress(*DAMAGE):
+        return sum(int(count) for _, count in _saved_core(directory)["tally"])
+    return 0

@@ -1,0 +1,249 @@
+"""Finds the node that a command means, and talks to it over loopback HTTP."""
+
+import argparse
+import json
+import os
+import shlex
+import socket
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, TypeVar
+
+from p2pdiloco.display import printable
+from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco_daemon.cli.options.ports import port_number
+from p2pdiloco_daemon.cli.runs.local_runs import (
+    LocalRun,
+    Need,
+    NoRunError,
+    Purpose,
+    add_run_choice,
+    choose_run,
+    run_of,
+)
+from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
+from p2pdiloco_daemon.storage.ownership import refuse_relay
+
+STATUS_S = 5.0
+"""A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
+ANSWER_S = 60.0
+"""A node that has just paused answers after a new start of Python, perhaps while swapping."""
+NOTE_S = 5.0
+"""A node notes its port right after it has locked its directory."""
+RETRY_S = 0.2
+
+_ANSWER_BYTES_MAX = 4 << 20
+_NAME_IT = "name the port of the node's status page with --port, or its directory with --dir"
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A running node has a port; any other has a directory."""
+
+    port: int | None = None
+    directory: Path | None = None
+
+    def __str__(self) -> str:
+        return (
+            f"the node in {self.directory}" if self.directory else f"the node on port {self.port}"
+        )
+
+
+def add_target_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument(
+        "--port",
+        type=port_number,
+        help="port of the status page (default: that of the run's node, or "
+        f"{STATUS_PORT} if there is none)",
+    )
+    group.add_argument("--dir", type=directory_path, help="directory of the node")
+    add_run_choice(group)
+
+
+def find_target(arguments: argparse.Namespace) -> Target:
+    """Returns the node of --port or --dir, else as `default_target`."""
+    if arguments.port is not None:
+        return Target(port=arguments.port)
+    if arguments.dir is not None:
+        refuse_relay(arguments.dir)
+        return in_directory(arguments.dir)
+    target, _ = default_target(arguments.wanted_run, Need.NODE, Purpose.CHANGE)
+    assert target
+    return target
+
+
+def default_target(
+    wanted: str | None, need: Need, purpose: Purpose
+) -> tuple[Target | None, LocalRun | None]:
+    """Returns the node of the chosen run, if it has one here, and that run.
+
+    If that node is stopped and one that was started with --dir runs on STATUS_PORT, the latter is
+    meant, as in 0.2.0, and a line on stderr says so.
+    """
+    try:
+        run = choose_run(wanted, need, purpose)
+    except NoRunError:
+        if not (other := _status_or_none(STATUS_PORT)):
+            raise
+        return _on_default_port(other)
+    node = run.peer(Need.NODE)
+    target = in_directory(node.directory) if node else None
+    is_up = target and target.port
+    if not is_up and (other := _status_or_none(STATUS_PORT)) and other.get("learner"):
+        if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
+            target = Target(STATUS_PORT, node.directory)  # a full disk kept it from noting its port
+        elif wanted is None:
+            if node:
+                print(
+                    "p2pdiloco: the node joined last is stopped, so this is the node on port "
+                    f"{STATUS_PORT}; name the other with --dir {shlex.quote(str(node.directory))}",
+                    file=sys.stderr,
+                )
+            return _on_default_port(other)
+    run.announce(node)
+    return target, run
+
+
+def read_status(port: int) -> JsonObject:
+    """Returns the status document of the node whose page is on `port`. Raises UserError."""
+    code, status = _request(port, "/api/status", None, STATUS_S)
+    if code != 200 or not isinstance(status, dict) or "peer_id" not in status:
+        raise _not_a_node(port, "its answer is not a node's status", code)
+    return status
+
+
+def send_request(
+    arguments: argparse.Namespace, action: str, fields: Mapping[str, object]
+) -> tuple[Target, Control]:
+    """Posts the request to the node, or stores it for the next start if the node is stopped. Raises
+    UserError for a refusal, and StoreError if the request cannot be stored."""
+    target, deadline = find_target(arguments), time.monotonic() + NOTE_S
+    while target.port is None:
+        # imported late: a running node needs none of pydantic and the storage
+        from p2pdiloco_daemon.limits.requests import store_request
+
+        assert target.directory
+        with suppress(DirectoryInUseError):
+            return target, store_request(target.directory, action, fields)
+        if time.monotonic() > deadline:
+            raise DirectoryInUseError(
+                f"{target} has not noted its port: its disk is full, or it runs an older "
+                "p2pdiloco; name the port of its status page with --port"
+            )
+        time.sleep(RETRY_S)
+        target = in_directory(target.directory)
+    return target, _post(target.port, action, fields)
+
+
+def exit_code(control: Control) -> int:
+    """Prints what the node could not save, and returns 1 if there is any such thing."""
+    if control.problem:
+        print(f"p2pdiloco: {control.problem}", file=sys.stderr)
+    return 1 if control.problem else 0
+
+
+def is_listening(port: int) -> bool:
+    try:
+        socket.create_connection(("127.0.0.1", port), RETRY_S).close()
+    except OSError as error:
+        return isinstance(error, TimeoutError)  # its queue is full
+    return True
+
+
+def in_directory(directory: Path) -> Target:
+    if not (directory / JOIN_FILE).exists():
+        raise UserError(
+            f"there is no node in {directory}; name its directory with --dir, or the page of a "
+            "first peer with --port"
+        )
+    # The lock comes last, because probing that of a stopped node could turn away a `join`.
+    if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
+        return Target(port, directory)
+    return Target(directory=directory)
+
+
+def _on_default_port(status: JsonObject) -> tuple[Target, LocalRun | None]:
+    run = run_of(Path(status["directory"])) if status.get("directory") else None
+    if run:
+        run.announce()
+    return Target(port=STATUS_PORT), run
+
+
+def _status_or_none(port: int) -> JsonObject | None:
+    with suppress(UserError):
+        return read_status(port)
+    return None
+
+
+def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
+    code, answer = _request(port, f"/api/{action}", json.dumps(fields), ANSWER_S)
+    match code, answer:
+        case 200, {"limits": dict(), "pause": dict() | None}:
+            with suppress(TypeError):  # a field is missing
+                limits = _section(LimitTexts, answer["limits"])
+                pause = answer["pause"] and _section(Pause, answer["pause"])
+                return _section(Control, answer | {"limits": limits, "pause": pause})
+        case 400, {"error": str(message)}:
+            raise UserError(printable(message))
+        case 404, {"error": str()}:
+            raise UserError(
+                f"port {port} belongs to a first peer or to an older p2pdiloco, which cannot be "
+                f"paused or limited; {_NAME_IT}"
+            )
+    raise _not_a_node(port, "its answer is not a node's", code)
+
+
+def _section(kind: type[_T], document: JsonObject) -> _T:
+    """Builds a dataclass from JSON, without the keys that a newer node may add."""
+    names = kind.__annotations__
+    return kind(**{name: document[name] for name in names if name in document})
+
+
+def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, Any]:
+    """Returns the HTTP status and the JSON of the answer. Raises UserError."""
+    try:
+        try:
+            code, answer = _exchange(port, path, body, timeout_s)
+        except ConnectionResetError:  # A node that pauses or starts drops unread requests.
+            code, answer = _exchange(port, path, body, timeout_s)
+    except TimeoutError as error:
+        raise UserError(
+            f"the program on port {port} takes connections but said nothing for {timeout_s:.0f} "
+            "s; it hangs, or the machine is overloaded; look at its log"
+        ) from error
+    except OSError as error:
+        raise UserError(
+            f"no node answers on port {port} of this machine; start one with `p2pdiloco join`, "
+            f"or {_NAME_IT}"
+        ) from error
+    except HTTPException as error:
+        raise _not_a_node(port, "it answers with something else than HTTP") from error
+    try:
+        return code, json.loads(answer)
+    except (ValueError, RecursionError) as error:
+        raise _not_a_node(port, "it answers with something else than JSON", code) from error
+
+
+def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout_s)) as connection:
+        connection.request("GET" if body is None else "POST", path, body, {ACTION_HEADER: "1"})
+        response = connection.getresponse()
+        return response.status, response.read(_ANSWER_BYTES_MAX)
+
+
+def _not_a_node(port: int, problem: str, code: int = 200) -> UserError:
+    problem = problem if code == 200 else f"it answers with HTTP {code}"
+    return UserError(
+        f"port {port} of this machine belongs to another program than p2pdiloco: {problem}; "
+        f"{_NAME_IT}"
+    )

@@ -1,0 +1,142 @@
+"""Finds the owner's run and key, and delivers a signed order."""
+
+import argparse
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco.protocol.orders import Order, OrderLog
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, add_run_choice, take_directory
+from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
+from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.directories import directory_path
+from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
+
+CONFIRM_S = 15.0
+"""A command waits this long to see its order arrive. The order spreads in any case."""
+POLL_S = 0.2
+STALE_S = 10 * WRITE_PERIOD_S
+
+
+def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--dir", type=directory_path, help="directory of the run's first peer")
+    add_run_choice(which)
+    if signs:
+        parser.add_argument(
+            "--key",
+            type=Path,
+            metavar="FILE",
+            help="the owner's key (default: where `bootstrap` found it)",
+        )
+
+
+@dataclass(frozen=True)
+class OwnedRun:
+    """A run as the directory of its first peer shows it."""
+
+    files: OwnerFiles
+    key_path: Path | None
+
+    @classmethod
+    def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
+        directory = arguments.dir or take_directory(arguments.wanted_run, Need.FIRST_PEER, purpose)
+        is_members = (directory / JOIN_FILE).exists()
+        signed = read_signed_spec(directory) if directory.is_dir() and not is_members else None
+        if signed is None:
+            found = "is a member's directory" if is_members else "holds no run"
+            raise UserError(f"{directory} {found}; --dir takes that of `p2pdiloco bootstrap`")
+        return cls(OwnerFiles(directory, signed), getattr(arguments, "key", None))
+
+    @cached_property
+    def spec(self) -> RunSpec:
+        return self.files.signed.spec
+
+    @cached_property
+    def owner(self) -> Identity:
+        path = self.key_path or self.files.read().key_path
+        if path is None or not Path(path).is_file():
+            where = f" at {path}" if path else ""
+            raise UserError(f"the owner's key is not found{where}; name its file with --key")
+        wrong = f"{path} is not the key that owns the run {self.spec.name}; `new` wrote that one"
+        try:
+            key = Identity.load_or_create(Path(path))
+        except UserError as error:
+            raise (error if error.__cause__ else UserError(wrong)) from None
+        if key.public_key != self.files.signed.owner:
+            raise UserError(wrong)
+        return key
+
+    def members(self) -> MembersFile:
+        return read_members(self.files.directory) or MembersFile()
+
+    def require_orders(self) -> None:
+        if not self.spec.takes_orders:
+            raise UserError(
+                f"the run {self.spec.name} takes no orders: it was made by an earlier release, or "
+                "without [security] and [end]; export its model and start a new run from that"
+            )
+
+    def spread(self, order: Order) -> None:
+        """Sees the order to the members, and says how far it got."""
+        print(f"order {order.number} of the run {self.spec.name} is signed", flush=True)
+        with self.files.locked():
+            log = self.files.orders()
+            with suppress(DirectoryInUseError), lock_directory(self.files.directory):
+                print(self._delivery(log, order))
+                return
+        print(self._confirmation(len(log.orders)))
+
+    def _confirmation(self, num_orders: int) -> str:
+        deadline = time.monotonic() + CONFIRM_S
+        while True:
+            known, log = self.members(), self.files.orders()
+            staying = [m for m in known.members if not log.revocation_of(m.peer, m.invite)]
+            alive = [m for m in staying if m.is_alive]
+            num_told = sum(m.num_orders >= num_orders for m in alive)
+            is_taken = known.num_orders >= num_orders
+            if (is_taken and num_told == len(alive)) or time.monotonic() > deadline:
+                break
+            time.sleep(POLL_S)
+        if not is_taken:
+            return "the first peer has not confirmed it yet; `p2pdiloco members` shows who has it"
+        if not alive:
+            return "the first peer has it, and passes it on"
+        later = "" if num_told == len(alive) else "; the others get it by gossip"
+        return f"{num_told} of {plural(len(alive), 'live member')} confirmed it{later}"
+
+    def _delivery(self, log: OrderLog, order: Order) -> str:
+        reached: list[str] = []
+        known = set(log.orders)
+        if addresses := self.members().member_addresses:
+            print("the first peer is not running; calling members ...", flush=True)
+            # imported late: hivemind takes seconds
+            from p2pdiloco_daemon.first_peer.order_delivery import deliver_once
+
+            logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
+            reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))
+        if unknown := set(log.orders) - known:  # the handshakes have brought them
+            self.files.keep(log)
+            raise UserError(
+                f"the members hold {plural(len(unknown), 'order')} that {self.files.directory} had "
+                f"lost, and that may override order {order.number}; they are restored now, so "
+                "give the command again"
+            )
+        if reached:
+            return f"it reached {plural(len(reached), 'member')}, and spreads from there"
+        return "no member could be reached; it goes out when `p2pdiloco bootstrap` runs again"
+
+
+def is_current(members: MembersFile) -> bool:
+    """Whether a running first peer has just written the file."""
+    return members.is_running and time.time() - members.written_at < STALE_S

@@ -1,0 +1,35 @@
+"""Chooses a first peer's port, so that two runs never get the same."""
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.cli.options.ports import PORT_MAX, require_free
+from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
+
+PORTS_TRIED = 20
+"""So many first peers run on one machine at once, all below the ports of the status pages."""
+
+
+def free_port(host: str, port: int, directory: Path) -> int:
+    """Returns `port`, or if that is taken one of the next. Raises UserError instead if others have
+    joined the run, since they know the first peer by its port."""
+    known = read_members(directory)
+    if not (known and any(m.is_member and m.invite_name != OWNER_INVITE for m in known.members)):
+        for other in range(port, min(port + PORTS_TRIED, PORT_MAX + 1)):
+            with suppress(OSError):
+                probe_port(host, other)
+                if other != port:
+                    earlier = "; earlier invites to it no longer work" if known else ""
+                    print(
+                        f"port {port} is taken, so this run takes {other}{earlier}", file=sys.stderr
+                    )
+                return other
+    try:
+        require_free(host, port, "--port")
+    except UserError as error:
+        raise UserError(f"{error} (members then need a new invite)" if known else error) from error
+    return port

@@ -1,0 +1,73 @@
+"""What `p2pdiloco status` tells from a run's directories, when no page answers."""
+
+import json
+
+from p2pdiloco.display import printable
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
+from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need
+from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.status.figures import JsonObject, plural
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.node_directory import export_command
+
+
+def show_saved(run: LocalRun, as_json: bool) -> int:
+    """Raises UserError afterwards if the run is neither finished nor served, since programs take
+    the exit code 0 to mean that there is nothing to start."""
+    saved = saved_progress(newest_peer(run), run)
+    serves = any(not peer.is_node and peer.is_running for peer in run.peers)
+    status = _document(run, saved, serves)
+    print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
+    if saved.is_final or serves:
+        return 0
+    if first_peer := run.peer(Need.FIRST_PEER):
+        raise UserError(
+            f"the first peer in {first_peer.directory} is not running; start it as before, with "
+            "`p2pdiloco train` or `bootstrap`"
+        )
+    directory = saved.peer.directory
+    raise UserError(
+        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or "
+        "name the port of its status page with --port"
+    )
+
+
+def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
+    """Uses the names of a page's status, as far as they apply."""
+    directory = saved.peer.directory
+    state, sentence = "stopped", "Stopped on this machine before the end of the run."
+    if saved.is_final:
+        state, sentence = "finished", "The run is finished."
+    elif serves:
+        state = "serving"
+        sentence = "The first peer runs without a page: it is starting, or follows no merges."
+    if is_undelivered(directory):
+        sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
+    known = read_members(directory) or MembersFile()
+    return {
+        "run": {"id": run.id, "name": run.name, "unit": saved.unit},
+        "state": state,
+        "sentence": sentence,
+        "directory": str(directory.absolute()),
+        "num_members": sum(each.is_member for each in known.members) or None,
+        "completion": {
+            "tokens_merged": saved.tokens,
+            "end_tokens": saved.end_tokens,
+            "percent": saved.percent,
+            "words": saved.words if saved.has_model else "no merged model is here",
+            "export_command": export_command(directory) if saved.has_model else None,
+        },
+    }
+
+
+def _lines(status: JsonObject) -> list[str]:
+    rows = {
+        "run": f"{status['run']['name']} ({status['run']['id']})".lstrip(),
+        "state": status["state"],
+        "progress": status["completion"]["words"],
+        "members": status["num_members"] and plural(status["num_members"], "member"),
+        "directory": status["directory"],
+        "export with": status["completion"]["export_command"],
+    }
+    return [status["sentence"], *(f"{name:<14}{text}" for name, text in rows.items() if text)]

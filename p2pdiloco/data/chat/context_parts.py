@@ -1,0 +1,48 @@
+"""Locates the parts of a rendered answer that are marked not to be learnt."""
+
+from collections.abc import Iterator, Sequence
+
+from p2pdiloco.data.chat.reasoning import THINK_TAG
+from p2pdiloco.data.records import Piece, Span
+
+
+def context_spans(
+    text: str, within: Span, pieces: Sequence[Piece], reasoning: str
+) -> list[Span] | None:
+    """Returns where the pieces that are not learnt stand, in order, or None if one is not found.
+
+    They are looked for from the end, which is that of the content. A template may trim them,
+    rewrite the tags of a think block, and leave out the reasoning.
+    """
+    first, cursor = within
+    spans: list[Span] = []
+    is_joined = False
+    for fragment, is_learnt in reversed(list(_fragments(pieces))):
+        core = fragment.strip()
+        if (start := text.rfind(core, first, cursor)) < 0:
+            if THINK_TAG.fullmatch(core) or core in reasoning:
+                continue
+            return None
+        cursor = start
+        if not is_learnt:
+            end = start + len(core)
+            if text.startswith(blanks := fragment[len(fragment.rstrip()) :], end):
+                end += len(blanks)
+            while start > first and text[start - 1] == " ":  # It is part of the word's token.
+                start -= 1
+            spans.append((start, spans.pop()[1] if is_joined else end))
+        is_joined = not is_learnt
+    return spans[::-1]
+
+
+def without(spans: Sequence[Span], gaps: Sequence[Span]) -> Iterator[Span]:
+    for start, end in spans:
+        for gap_start, gap_end in (*gaps, (end, end)):
+            if start < min(gap_start, end):
+                yield start, min(gap_start, end)
+            start = max(start, gap_end)
+
+
+def _fragments(pieces: Sequence[Piece]) -> Iterator[Piece]:
+    for text, is_learnt in pieces:
+        yield from ((part, is_learnt) for part in THINK_TAG.split(text) if part.strip())

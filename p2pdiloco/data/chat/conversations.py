@@ -1,0 +1,125 @@
+"""Builds a conversation from a row: messages, or a prompt and its answer."""
+
+import re
+from dataclasses import replace
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import as_text, is_blank, structured
+from p2pdiloco.data.chat.parts import read_content
+from p2pdiloco.data.chat.turns import Turn, is_message, read_tools, read_turns, turn
+from p2pdiloco.data.limits import NothingToLearnError, RowError
+from p2pdiloco.data.records import Conversation
+
+CONTEXTS = ("input", "context", "passage")
+SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+TOOLS = ("tools", "functions")
+
+_MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|parts)["']\s*:""")
+_ANSWER_AS_TEXT = re.compile(
+    r'\s*\{\s*"(role|from)"\s*:\s*"(assistant|gpt)"\s*,\s*"(content|value)"'
+)
+_ROLE_KEY = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human|assistant|gpt)["']""")
+
+Cells = dict[str, JsonValue]
+
+
+def read_conversation(
+    cells: Cells, shape: tuple[str, ...], origin: str, system: str | None, *, is_pair: bool
+) -> tuple[Conversation, list[str]]:
+    """Returns the conversation and the warnings about its messages. Of a preference pair, the last
+    answer alone is learnt: the turns before it are the prompt that both sides share."""
+    cells = {name: value for name, value in cells.items() if not is_blank(value)}
+    if missing := [name for name in shape if name not in cells]:
+        raise RowError(f"column {missing[0]} is empty")
+    extras = {name: value for name, value in cells.items() if name not in shape}
+    if len(shape) == 1:
+        turns = _messages(cells[shape[0]], shape[0])
+    else:
+        asked = _prompt(cells[shape[0]], shape[0], extras)
+        value = cells[shape[1]]
+        if is_pair and isinstance(value, str) and _ANSWER_AS_TEXT.match(value):
+            value = structured(value, f"column {shape[1]}")
+        answer = _side(value, shape[1], "assistant")
+        turns = _history(extras.get("history")) + _joined(asked, answer, is_pair=is_pair)
+    for name in filter(extras.__contains__, SYSTEMS):
+        turns = _with_system(turns, extras[name])
+    if system and turns and turns[0].role != "system":
+        turns = [turn("system", system), *turns]
+    first = max((i for i, t in enumerate(turns) if t.role == "user"), default=0) if is_pair else 0
+    answers = {i: t.is_learnt and i >= first for i, t in enumerate(turns) if t.role == "assistant"}
+    if not any(answers.values()):
+        raise (NothingToLearnError if answers else RowError)(
+            "the conversation has no assistant message to learn"
+        )
+    conversation = Conversation(
+        [each.message for each in turns],
+        origin,
+        read_tools(next((extras[name] for name in TOOLS if name in extras), None)),
+        frozenset(index for index, is_learnt in answers.items() if not is_learnt),
+        {index: turns[index].pieces for index in answers if turns[index].pieces},
+    )
+    return conversation, [warning for each in turns for warning in each.warnings]
+
+
+def holds_messages(value: JsonValue) -> bool:
+    if isinstance(value, str):
+        return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
+    return any(map(is_message, value if isinstance(value, list) else [value]))
+
+
+def _messages(value: JsonValue, column: str) -> list[Turn]:
+    value = structured(value, f"column {column}")
+    return read_turns([value] if is_message(value) else value, column)
+
+
+def _side(value: JsonValue, column: str, role: str) -> list[Turn]:
+    if holds_messages(value):
+        return _messages(value, column)
+    return [turn(role, as_text(value, f"column {column}"))]
+
+
+def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
+    if contexts := [as_text(extras[n], f"column {n}") for n in CONTEXTS if n in extras]:
+        return [turn("user", "\n\n".join([as_text(value, column), *contexts]))]
+    return [replace(each, is_learnt=False) for each in _side(value, column, "user")]
+
+
+def _joined(asked: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
+    """Joins prompt and answer without repeats: preference data often has one in the other's
+    column."""
+    if not is_pair:
+        return asked + answer
+    questions = {str(each.message["content"]) for each in answer if each.role == "user"}
+    if questions.issuperset(str(each.message["content"]) for each in asked if each.role == "user"):
+        has_system = any(each.role == "system" for each in answer)
+        return [each for each in asked if each.role == "system" and not has_system] + answer
+    while asked[-1].role == "assistant" and answer and answer[0].role == "assistant":
+        asked.pop()
+    return asked + answer
+
+
+def _history(value: JsonValue) -> list[Turn]:
+    pairs = structured(value, "column history") or []
+    if holds_messages(pairs):
+        return read_turns(pairs, "history")
+    turns = []
+    for pair in pairs if isinstance(pairs, list) else [pairs]:
+        match pair:
+            case [str(question), str(answer)]:
+                turns += [turn("user", question), turn("assistant", answer)]
+            case _:
+                raise RowError("column history is not a list of [question, answer] pairs")
+    return turns
+
+
+def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
+    if isinstance(value, dict):
+        value = value.get("parts", value.get("content", value))
+    if not (system := read_content(value).text):
+        return turns
+    if not turns or turns[0].role != "system":
+        return [turn("system", system), *turns]
+    if turns[0].message["content"] != system:
+        raise RowError("the system column differs from the conversation's system message")
+    return turns

@@ -1,0 +1,45 @@
+"""Shortens a conversation before rendering, without changing its start."""
+
+from dataclasses import replace
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.chat.reasoning import THINK_TAG
+from p2pdiloco.data.records import Conversation
+
+
+def shortened(conversation: Conversation, num_tokens: int, num_characters: int) -> Conversation:
+    """Leaves out what lies beyond these tokens or these characters."""
+    conversation = _without_late_exchanges(conversation, num_tokens)
+    messages = [
+        message
+        if index in conversation.context_parts
+        else {key: _without_middle(value, num_characters) for key, value in message.items()}
+        for index, message in enumerate(conversation.messages)
+    ]
+    return replace(conversation, messages=messages)
+
+
+def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conversation:
+    """Drops the exchanges beyond `num_tokens`, counting one token for each message. The last
+    exchange stays, because templates render it in a way of its own."""
+    messages = conversation.messages
+    late = [i for i in range(num_tokens, len(messages)) if messages[i]["role"] == "user"]
+    if len(late) < 2:
+        return conversation
+    head = range(late[0])
+    return replace(
+        conversation,
+        messages=messages[: late[0]] + messages[late[-1] :],
+        context_turns=conversation.context_turns.intersection(head),
+        context_parts={i: pieces for i, pieces in conversation.context_parts.items() if i in head},
+    )
+
+
+def _without_middle(value: JsonValue, size: int) -> JsonValue:
+    """Cuts the middle of long texts. The end and the think block stay, since templates look at
+    them."""
+    if not isinstance(value, str) or len(value) <= 2 * size:
+        return value
+    parts = THINK_TAG.split(value)
+    return "".join(p if len(p) <= 2 * size else p[:size] + p[-size:] for p in parts)

@@ -1,0 +1,186 @@
+"""Converts messages to the form that chat templates take.
+
+It reads the forms of OpenAI, Anthropic, Gemini and ShareGPT.
+"""
+
+import json
+from dataclasses import dataclass
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import as_text, column_name, structured, take
+from p2pdiloco.data.chat.parts import Content, read_content
+from p2pdiloco.data.chat.reasoning import REASONING_KEYS
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.marks import read_marks
+from p2pdiloco.data.records import Message, Piece
+from p2pdiloco.data.unused import unused_in_chat
+
+_CALL_ROLES = ("function_call", "tool_call")
+_ROLES = {
+    **dict.fromkeys(("system", "developer"), "system"),
+    **dict.fromkeys(("user", "human", "prompter"), "user"),
+    **dict.fromkeys(("assistant", "gpt", "chatgpt", "model", "bot", "ai"), "assistant"),
+    **dict.fromkeys(_CALL_ROLES, "assistant"),
+    **dict.fromkeys(("tool", "function", "observation", "ipython"), "tool"),
+    **dict.fromkeys(("tool_response", "function_response"), "tool"),
+}
+_DECLARATIONS = ("functionDeclarations", "function_declarations")
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A message, and what its row says about it."""
+
+    message: Message
+    is_learnt: bool = True
+    """Whether it is learnt, if it is the assistant's."""
+    pieces: tuple[Piece, ...] = ()
+    """Its reasoning and text, if only a part of them is learnt."""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def role(self) -> JsonValue:
+        return self.message["role"]
+
+
+def is_message(value: JsonValue) -> bool:
+    return isinstance(value, dict) and str(value.get("role", value.get("from"))).lower() in _ROLES
+
+
+def turn(role: str, content: str) -> Turn:
+    return Turn({"role": role, "content": content})
+
+
+def read_turns(value: JsonValue, column: str) -> list[Turn]:
+    items = structured(value, f"column {column}")
+    if not isinstance(items, list):
+        raise RowError(f"column {column} is not a list of messages")
+    return [each for item in items for each in _read_message(_object(item, "a message"))]
+
+
+def read_tools(value: JsonValue) -> list[JsonValue] | None:
+    """Returns the tools as {"type": "function", "function": {...}}, or None if there are none."""
+    tools: list[JsonValue] = []
+    for group in _objects(value, "a tool"):
+        for tool in _objects(take(dict(group), *_DECLARATIONS), "a tool") or [group]:
+            function = _function(tool, "a tool")
+            if "input_schema" in function:
+                function["parameters"] = function.pop("input_schema")
+            if (parameters := function.get("parameters")) is not None:
+                function["parameters"] = structured(parameters, "a tool's parameter list")
+            tools.append({"type": "function", "function": function})
+    return tools or None
+
+
+def _read_message(item: Message) -> list[Turn]:
+    """Returns one turn, after those of the tools' results that the message holds."""
+    fields: Message = {column_name(key): value for key, value in item.items() if value is not None}
+    name = column_name(as_text(take(fields, "role", "from", "speaker"), "a role"))
+    if name not in _ROLES:
+        got = json.dumps(name[:30]) if name else "none"
+        raise RowError(f"a message's role must be system, user, assistant or tool, got {got}")
+    role, content = _ROLES[name], _take_content(fields, name)
+    results = [Turn(result, warnings=tuple(content.warnings)) for result in content.results]
+    if results and not (content.text or content.thoughts or content.calls):
+        return results
+    return [*results, _marked_turn(role, content, fields)]
+
+
+def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
+    marks, warnings = read_marks(fields), content.warnings
+    others = {k: v for k, v in fields.items() if k not in marks and k not in REASONING_KEYS}
+    message: Message = {"role": role, "content": content.text, **others}
+    if content.thoughts:
+        key = next(filter(fields.__contains__, REASONING_KEYS), REASONING_KEYS[0])
+        message[key] = "".join(text for text, _ in content.thoughts)
+    if content.calls:
+        message["tool_calls"] = [_tool_call(call, warnings) for call in content.calls]
+    pieces = [piece for piece in (*content.thoughts, *content.texts) if piece[0].strip()]
+    learnt = [is_learnt for _, is_learnt in pieces]
+    is_learnt = all(marks.values()) and (any(learnt) or not pieces or bool(content.calls))
+    if role != "assistant" and marks and is_learnt:
+        warnings.append(f"a {role} message is marked to be learnt, but only answers are")
+    if role != "assistant" and content.thoughts:
+        warnings.append(f"the reasoning in a {role} message is not learnt")
+    if others.get("channel") == "analysis":
+        warnings.append("a message of the channel analysis is learnt as an answer")
+    warnings += unused_in_chat(others, "key {} of a message", [content.text])
+    return Turn(message, is_learnt, () if all(learnt) else tuple(pieces), tuple(warnings))
+
+
+def _take_content(fields: Message, name: str) -> Content:
+    """Gathers text, reasoning and calls from their keys."""
+    value = take(fields, "content", "value", "text", "parts")
+    calls = take(fields, "tool_calls", "function_call")
+    if name in _CALL_ROLES:
+        value, calls = None, calls or value
+    content = read_content(value, is_tool=_ROLES[name] == "tool")
+    content.calls += _objects(calls, "a tool call")
+    if value is None and not content.calls:
+        raise RowError("a message has no content")
+    if ranges := _objects(take(fields, "train_detail", "training_detail"), "train_detail"):
+        content.texts = _in_ranges(content.text, ranges)
+    for key in REASONING_KEYS:
+        if (thought := fields.get(key)) and isinstance(thought, str | list | dict):
+            inner = read_content(thought)
+            if (pieces := inner.thoughts + inner.texts) != content.thoughts:
+                content.thoughts += pieces
+            content.warnings += inner.warnings
+    return content
+
+
+def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
+    """Splits text by axolotl's ranges, which include their last character. If any is learnt, the
+    rest is not."""
+    marked = []
+    for each in ranges:
+        match each:
+            case {"begin_offset": int(begin), "end_offset": int(end)} if 0 <= begin <= end:
+                marked.append((begin, end + 1, all(read_marks(each).values())))
+            case _:
+                raise RowError("train_detail needs a begin_offset and an end_offset that follows")
+    is_rest_learnt = not any(is_learnt for _, _, is_learnt in marked)
+    pieces, done = [], 0
+    for begin, end, is_learnt in sorted(marked):
+        if begin < done:
+            raise RowError("the ranges in train_detail overlap")
+        pieces += [(text[done:begin], is_rest_learnt), (text[begin:end], is_learnt)]
+        done = end
+    return [*pieces, (text[done:], is_rest_learnt)]
+
+
+def _tool_call(value: JsonValue, warnings: list[str]) -> JsonValue:
+    call = _object(value, "a tool call")
+    function = _function(call, "a tool call")
+    arguments = take(function, "arguments", "parameters", "args", "input") or {}
+    if not all(read_marks(call).values()):
+        warnings.append("a tool call's mark not to learn it is ignored; mark its message")
+    return {
+        **({"id": call["id"]} if call.get("id") is not None else {}),
+        "type": "function",
+        "function": {
+            "name": function["name"],
+            "arguments": _object(arguments, "the arguments field of a tool call"),
+        },
+    }
+
+
+def _function(item: Message, what: str) -> Message:
+    function = _object(item.get("function", item), what)
+    if not isinstance(function.get("name"), str):
+        raise RowError(f"{what} has no name")
+    return {key: value for key, value in function.items() if value is not None and key != "type"}
+
+
+def _objects(value: JsonValue, what: str) -> list[Message]:
+    value = structured(value, what) or []
+    return [_object(item, what) for item in (value if isinstance(value, list) else [value])]
+
+
+def _object(value: JsonValue, what: str) -> Message:
+    if isinstance(value, str) and value.lstrip().startswith("{"):
+        value = structured(value, what)
+    if not isinstance(value, dict):
+        raise RowError(f"{what} is not a JSON object")
+    return value

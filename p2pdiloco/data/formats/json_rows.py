@@ -1,0 +1,266 @@
+"""Reads rows from JSON Lines and from JSON, holding about one row at a time."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice, pairwise
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, parse_json
+from p2pdiloco.data.chat.turns import is_message
+from p2pdiloco.data.formats.decoding import split_lines
+from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.rows import Shapes
+from p2pdiloco.errors import UserError
+
+WHOLE_CHARACTERS_MAX = 1 << 20
+"""An outermost object that is larger is read key by key, because it may wrap all rows."""
+
+KEYS_MAX = 1000
+"""The most keys of an object that is read key by key, which is slow. No row has as many."""
+
+_BEGINNING = re.compile(
+    r"""[\s\[]*+\{\s*+("[^"\n]*+"|'\w+')\s*:|\s*+\[\s*+"(\\.|[^"\\\n])*+"\s*+,\s*+\""""
+)
+_NOT_BLANK = re.compile(r"[^\s\ufeff]")
+_SPLITS = {"train", "test", "validation", "valid", "val", "dev", "eval"}
+
+
+def json_format(head: str, ending: str) -> str | None:
+    """Returns "JSON Lines" or "JSON" for a text that begins with `head`, or None."""
+    lines = list(islice(filter(str.strip, head.split("\n")), 50))
+    are_rows = [_is_row(line) for line in lines]
+    is_named = ending in (".jsonl", ".ndjson")
+    if not (is_named or ending == ".json" or _BEGINNING.match(head)):
+        is_likely = 2 * sum(are_rows) > len(lines) and ending != ".md"
+        return "JSON Lines" if is_likely else None
+    # Within one JSON value, two whole objects cannot follow each other without a comma.
+    if len(lines) > 1 and (are_rows[0] or any(a and b for a, b in pairwise(are_rows))):
+        return "JSON Lines"
+    return "JSON" if head.lstrip().startswith(("{", "[")) else "JSON Lines"
+
+
+class JsonRows:
+    """Finds the rows in one file's values, which are rows, arrays of rows or wrappers of those."""
+
+    def __init__(self, shapes: Shapes, split: str, report: DataReport, place: str) -> None:
+        self._shapes, self._split, self._report, self._place = shapes, split, report, place
+
+    def from_lines(self, chunks: Iterable[str]) -> Iterator[Row]:
+        """A line that is not JSON is one bad row."""
+        for number, line in enumerate(split_lines(chunks, self._place), 1):
+            if text := line.lstrip("\ufeff").strip().removesuffix(","):
+                origin = f"{self._place}, line {number}"
+                try:
+                    value = parse_json(text, "the line")
+                except RowError as error:
+                    yield origin, error
+                else:
+                    yield from ((origin, row) for row in self._unwrap(value))
+
+    def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
+        """A syntax error ends the reading, because nothing marks where the next row begins."""
+        cursor, number = _Cursor(chunks), 0
+        try:
+            for number, row in enumerate(self._values(cursor), 1):
+                yield f"{self._place}, row {number}", row
+        except (ValueError, RecursionError) as error:
+            origin = f"{self._place}, line {cursor.line(error)}"
+            cause = json_problem(error, "the file")
+            if number or isinstance(error, RowTooLargeError):
+                after = f"after row {number}, " if number else ""
+                raise UserError(f"{origin}: {after}{cause}") from error
+            yield origin, RowError(cause)
+
+    def _values(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        while first := cursor.peek():
+            if first == "[":
+                yield from self._array(cursor)
+            elif first == "{" and not cursor.fits(WHOLE_CHARACTERS_MAX):
+                yield from self._large_object(cursor)
+            else:
+                yield from self._unwrap(cursor.value())
+            cursor.take(",")
+
+    def _array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        if any(is_message(item) and not self._has_shape(item) for item in cursor.first_item()):
+            yield cursor.value()
+        else:
+            yield from cursor.items()
+
+    def _large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        num_characters, is_wrapper = 0, False
+        fields: dict[str, JsonValue] = {}
+        for number, key in enumerate(cursor.members(), 1):
+            start = cursor.offset
+            if self._holds_rows(key, cursor.first_item()) and not self._has_shape(fields):
+                is_wrapper = True
+                yield from self._in_split(key, cursor.items())
+            else:
+                fields[key] = cursor.value()
+                num_characters += len(key) + cursor.offset - start
+            if num_characters > ROW_CHARACTERS_MAX:
+                raise RowTooLargeError(TOO_LARGE)
+            if number > KEYS_MAX:
+                raise RowError(f"an object has more than {KEYS_MAX:,} keys; put rows in an array")
+        if not is_wrapper or self._has_shape(fields):
+            yield from self._unwrap(fields)
+        else:
+            self._note_beside(list(fields))
+
+    def _unwrap(self, value: JsonValue) -> Iterable[JsonValue]:
+        if isinstance(value, list) and value and self._has_shape(value[0]):
+            return [value] if is_message(value[0]) else value
+        if not isinstance(value, dict) or self._has_shape(value):
+            return [value]
+        lists = {
+            key: self._in_split(key, items)
+            for key, items in value.items()
+            if isinstance(items, list) and self._holds_rows(key, items)
+        }
+        if not lists:
+            return [value]
+        self._note_beside([key for key in value if key not in lists])
+        return chain(*lists.values())
+
+    def _note_beside(self, keys: list[str]) -> None:
+        if keys:
+            names = shown(", ".join(keys)[:200])
+            self._report.skip(f"keys beside the list of rows ({names})", self._place)
+
+    def _holds_rows(self, key: str, items: list[JsonValue]) -> bool:
+        if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
+            return False
+        is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
+        return is_table or key in ("data", "texts", *_SPLITS) or self._has_shape(items[0])
+
+    def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
+        for number, item in enumerate(items, 1):
+            if key == self._split or key not in _SPLITS:
+                yield item
+            else:
+                place = f"{self._place}, row {number} of {shown(key)}"
+                self._report.skip(f'not part of data.split "{self._split}"', place)
+
+    def _has_shape(self, value: JsonValue) -> bool:
+        return isinstance(value, dict) and bool(self._shapes.matching(value))
+
+
+class _Cursor:
+    """A position in a stream of JSON. It walks the outer brackets; `json` parses what is inside."""
+
+    def __init__(self, chunks: Iterable[str]) -> None:
+        self._chunks = iter(chunks)
+        self._text, self._index = "", 0
+        self._dropped_characters, self._dropped_lines = 0, 0
+
+    @property
+    def offset(self) -> int:
+        return self._dropped_characters + self._index
+
+    def line(self, error: Exception) -> int:
+        index = error.pos if isinstance(error, json.JSONDecodeError) else self._index
+        return self._dropped_lines + self._text.count("\n", 0, index) + 1
+
+    def peek(self) -> str:
+        """Moves to the next character that is not blank and returns it, or "" at the end."""
+        while not (found := _NOT_BLANK.search(self._text, self._index)):
+            self._index = len(self._text)
+            if not self._read_more():
+                return ""
+        self._index = found.start()
+        return found.group()
+
+    def take(self, character: str) -> bool:
+        is_next = self.peek() == character
+        self._index += is_next
+        return is_next
+
+    def fits(self, characters_max: int) -> bool:
+        return self._parse(characters_max) is not None
+
+    def value(self) -> JsonValue:
+        if (parsed := self._parse(ROW_CHARACTERS_MAX)) is None:
+            raise RowTooLargeError(TOO_LARGE)
+        value, self._index = parsed
+        return value
+
+    def items(self) -> Iterator[JsonValue]:
+        return (self.value() for _ in self._between("[", "]"))
+
+    def members(self) -> Iterator[str]:
+        """Yields the keys of an object. The caller reads each value."""
+        for _ in self._between("{", "}"):
+            if self.peek() != '"':
+                self._expect('"')
+            key = str(self.value())
+            self._expect(":")
+            yield key
+
+    def first_item(self) -> list[JsonValue]:
+        """Returns the first item, if an array that has one comes next, and stays before it."""
+        if not self.take("["):
+            return []
+        parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)
+        self._hold("[" + self._text[self._index :])
+        self._dropped_characters -= 1
+        return [parsed[0]] if parsed else []
+
+    def _hold(self, text: str) -> None:
+        """Drops what has been read, and continues at the beginning of `text`."""
+        self._dropped_characters += self._index
+        self._dropped_lines += self._text.count("\n", 0, self._index)
+        self._text, self._index = text, 0
+
+    def _between(self, opening: str, closing: str) -> Iterator[None]:
+        self._expect(opening)
+        while not self.take(closing):
+            yield
+            if self.peek() != closing:
+                self._expect(",")
+
+    def _expect(self, character: str) -> None:
+        if not self.take(character):
+            problem = f"Expecting '{character}'" if self.peek() else "it ends too early"
+            raise json.JSONDecodeError(problem, self._text, self._index)
+
+    def _parse(self, characters_max: int) -> tuple[JsonValue, int] | None:
+        """Returns the next value and its end, or None if it is longer than `characters_max`."""
+        self.peek()
+        while True:
+            is_over = len(self._text) - self._index > characters_max
+            # Near the end of what is held, a number, word or escape may have been cut in two.
+            safe_end = len(self._text) - 16
+            try:
+                value, end = JSON_DECODER.raw_decode(self._text, self._index)
+            except json.JSONDecodeError as error:
+                is_cut = error.pos >= safe_end or error.msg.startswith("Unterminated")
+                if is_cut and is_over:
+                    return None
+                if not (is_cut and self._read_more()):
+                    raise
+            else:
+                if end - self._index > characters_max:
+                    return None
+                if end < safe_end or not self._read_more():
+                    return value, end
+
+    def _read_more(self) -> bool:
+        """Doubles what is held, so that parsing a long value again and again stays linear."""
+        parts, missing = [], len(self._text) - self._index
+        while missing >= 0 and (chunk := next(self._chunks, None)) is not None:
+            parts.append(chunk)
+            missing -= len(chunk)
+        if parts:
+            self._hold("".join([self._text[self._index :], *parts]))
+        return bool(parts)
+
+
+def _is_row(line: str) -> bool:
+    try:
+        return "{" in line and isinstance(parse_json(line, "the line"), dict | list)
+    except RowError:
+        return False

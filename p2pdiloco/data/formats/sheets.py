@@ -1,0 +1,101 @@
+"""Reads the sheets of an Excel workbook. Every cell becomes a string, and a formula its result."""
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from itertools import chain, islice
+from typing import IO, Any
+
+from p2pdiloco.data.cells import Row, column_name
+from p2pdiloco.data.formats.csv_rows import TITLE_LINES_MAX, header_among, named_rows
+from p2pdiloco.data.formats.unpacking import LINE_BYTES, UnpackedSize, damaged
+from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.rows import Shapes
+from p2pdiloco.errors import UserError
+from p2pdiloco.files.by_products import is_for_evaluation
+
+
+def sheets(
+    file: IO[bytes], shapes: Shapes, report: DataReport, place: str, size: UnpackedSize
+) -> Iterator[tuple[str, Iterator[Row]]]:
+    """Yields the place and the rows of each visible sheet that has the columns."""
+    from openpyxl import load_workbook
+
+    with _parsing(place):
+        book = load_workbook(file, read_only=True, data_only=True, keep_links=False)
+    visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
+    wanted = [sheet for sheet in visible if not is_for_evaluation(sheet.title)] or visible
+    causes, has_table = [], False
+    unread = {sheet.title: sheet.max_row or 0 for sheet in book.worksheets}
+    num_rows = sum(unread.values())
+    for sheet in book.worksheets:
+        where = f"{place}, sheet {shown(sheet.title)}"
+        if sheet not in wanted:
+            report.skip("a sheet that is hidden, or named like test data", where)
+            continue
+        rows = _filled_rows(sheet, where, size)
+        if not (head := list(islice(rows, TITLE_LINES_MAX))):
+            continue
+        names = [list(map(column_name, cells)) for _, cells in head]
+        likely = header_among(names)
+        index = next((i for i in (likely, *range(len(head))) if shapes.matching(names[i])), likely)
+        if not (shapes.takes_any or shapes.matching(names[index])):
+            causes.append(shapes.mismatch(list(filter(None, head[index][1]))))
+            report.skip(causes[-1], where)
+            continue
+        for origin, _ in head[:index]:
+            report.skip("a line above the header", origin)
+        del unread[sheet.title]
+        width, has_table = len(names[index]), True
+        body = (
+            (at, (cells + [""] * width)[:width]) for at, cells in chain(head[index + 1 :], rows)
+        )
+        if head[index + 1 :]:
+            yield where, named_rows(body, names[index], shapes, report, where)
+    if not has_table:
+        raise NotDataError(place, "; ".join(causes[:3]) or "the file has no rows")
+    if 2 * sum(unread.values()) > num_rows:
+        what = "most rows are in skipped sheets; unhide or rename those, or name their columns"
+        report.warn(what, place)
+
+
+def _filled_rows(sheet: Any, place: str, size: UnpackedSize) -> Iterator[tuple[str, list[str]]]:
+    sheet.reset_dimensions()  # some programs write wrong ones, which would hide rows
+    rows = enumerate(sheet.iter_rows(), 1)
+    while True:
+        with _parsing(place):
+            batch = list(islice(rows, TITLE_LINES_MAX))
+        if not batch:
+            return
+        for number, row in batch:
+            cells = list(map(_text, row))
+            # Gaps and repeated strings take no room in the file.
+            size.add(LINE_BYTES + 8 * len(cells) + sum(map(len, cells)))
+            if any(map(str.strip, cells)):
+                yield f"{place}, row {number}", cells
+
+
+def _text(cell: Any) -> str:
+    match None if cell.data_type == "e" else cell.value:  # an error, such as #N/A, is a gap
+        case None:
+            return ""
+        case float(number):
+            return f"{number:.15g}"
+        case datetime() as moment:
+            return str(moment).removesuffix(" 00:00:00")
+        case value:
+            return str(value).replace("_x000D_", "").replace("\r\n", "\n")
+
+
+@contextmanager
+def _parsing(place: str) -> Iterator[None]:
+    try:
+        with warnings.catch_warnings(action="ignore"):  # of styles and the like that it drops
+            yield
+    except UserError:
+        raise
+    except Exception as error:  # The errors of openpyxl, XML and zip have no common base.
+        raise damaged(place, error) from error

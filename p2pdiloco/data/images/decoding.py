@@ -1,0 +1,98 @@
+"""Decodes an image file to upright 8-bit RGB, or says why it cannot be used.
+
+The content decides the format. For an opaque 8-bit image the pixels are those that transformers'
+`pipeline` reads.
+"""
+
+import io
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+from PIL import Image, ImageOps, UnidentifiedImageError
+
+from p2pdiloco.data.images.folders import is_named_like_image
+from p2pdiloco.data.limits import RowError
+
+PIXELS_MAX = 89_478_485
+"""Pillow's limit against decompression bombs. Such an image takes about 1 GB to scale down."""
+
+ASPECT_RATIO_MAX = 100
+"""Many image processors scale the shorter side, which would make a thin strip enormous."""
+
+FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "BMP", "GIF", "PPM", "JPEG2000")
+"""Some of Pillow's other formats start programs, or take any bytes for an image."""
+
+NOT_AN_IMAGE = "not an image"
+_DAMAGED = "a damaged or truncated image"
+_TOO_LARGE = f"an image of more than {PIXELS_MAX:,} pixels; scale it down"
+_HEIC_BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1")
+_TRANSPARENT = "transparent images are put on white; do the same before you call `pipeline`"
+_DEEP = "images of more than 8 bits are scaled to 8; do the same before you call `pipeline`"
+
+
+@dataclass(frozen=True, slots=True)
+class Decoded:
+    image: Image.Image
+    format: str
+    caveat: str | None
+    """Set if `pipeline` would read the file differently."""
+
+
+def decode_image(content: Path | bytes, name: str = "") -> Decoded:
+    """Raises RowError with the cause. Of an animation, the first frame is taken."""
+    try:
+        file = content.open("rb") if isinstance(content, Path) else io.BytesIO(content)
+    except OSError as error:
+        raise RowError(f"a file that cannot be read ({error.strerror})") from error
+    with file:
+        try:
+            return _decoded(file)
+        except RowError:
+            raise
+        except UnidentifiedImageError:
+            raise RowError(_why_unknown(file, name)) from None
+        except (Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError):
+            raise RowError(_TOO_LARGE) from None
+        except Exception as error:  # Pillow's plugins raise nearly anything for invalid bytes.
+            raise RowError(_DAMAGED) from error
+
+
+def _decoded(file: IO[bytes]) -> Decoded:
+    image: Image.Image = Image.open(file, formats=FORMATS)
+    kind = "JPEG" if image.format == "MPO" else str(image.format)
+    if image.width * image.height > PIXELS_MAX:
+        raise RowError(_TOO_LARGE)
+    if max(image.size) > ASPECT_RATIO_MAX * min(image.size):
+        raise RowError(f"an image that is more than {ASPECT_RATIO_MAX} times as long as it is wide")
+    ImageOps.exif_transpose(image, in_place=True)
+    if image.mode.startswith(("I", "F")):
+        return Decoded(_in_8_bits(image).convert("RGB"), kind, _DEEP)
+    if image.has_transparency_data:
+        image = image.convert("RGBA")
+        if image.getchannel("A").getextrema() != (255, 255):
+            on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
+            return Decoded(on_white.convert("RGB"), kind, _TRANSPARENT)
+    return Decoded(image if image.mode == "RGB" else image.convert("RGB"), kind, None)
+
+
+def _in_8_bits(image: Image.Image) -> Image.Image:
+    """Scales to 8 bits. Pillow's own conversion clips at 255, which turns most 16-bit images
+    white."""
+    values, white = np.asarray(image, np.float32), 1 if image.mode == "F" else 65535
+    if not (values.min() >= 0 and values.max() <= white):
+        raise RowError(f"an image with values outside 0 to {white}; convert it to 8 or 16 bits")
+    return Image.fromarray(np.rint(values * (255 / white)).astype(np.uint8))
+
+
+def _why_unknown(file: IO[bytes], name: str) -> str:
+    file.seek(0)
+    head = file.read(64)
+    if head[4:8] == b"ftyp" and head[8:12] in _HEIC_BRANDS:
+        return "a HEIC photo, which cannot be decoded; convert it to JPEG"
+    if head.startswith(b"version https://git-lfs"):
+        return "a Git LFS pointer; run `git lfs pull`"
+    if head.startswith((b"\xff\xd8\xff", b"\x89PNG")) or is_named_like_image(name):
+        return _DAMAGED if head else "an empty file"
+    return NOT_AN_IMAGE

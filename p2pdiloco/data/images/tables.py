@@ -1,0 +1,179 @@
+"""Reads images and labels from a hub dataset, a saved one, or Parquet.
+
+The library `datasets` streams the rows. The images are left undecoded.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pdiloco.data.cells import column_name
+from p2pdiloco.data.hub import explained, is_selection
+from p2pdiloco.data.images.folders import HELD_OUT_SPLITS, class_name
+from p2pdiloco.data.marks import mark_meaning
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
+from p2pdiloco.data.unused import SPLIT_COLUMNS
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+_LABEL_COLUMNS = ("label", "labels", "class", "category", "target")
+_SELECTING = (*SPLIT_COLUMNS, "is_valid", "is_test")
+_HUB_FILE = re.compile(r"(zip://[^:]+::)?hf://[^:]+")
+
+
+def is_saved_dataset(path: Path) -> bool:
+    """Whether `save_to_disk` wrote the folder."""
+    has_rows = (path / "state.json").exists() and (path / "dataset_info.json").exists()
+    return has_rows or (path / "dataset_dict.json").exists()
+
+
+def dataset_images(name: str, data: DataSpec, report: DataReport) -> ImageSource:
+    """Returns the images of a dataset; `name` is a folder, or a name on the hub."""
+    import datasets
+
+    with explained(shown(name)):
+        if is_saved_dataset(Path(name)):
+            saved = datasets.load_from_disk(name, keep_in_memory=False)
+            splits = saved if isinstance(saved, dict) else {data.split: saved}
+        else:
+            splits = dict(datasets.load_dataset(name, data.dataset_config, streaming=True))
+            if is_selection(data.split):
+                part = datasets.load_dataset(name, data.dataset_config, split=data.split)
+                splits = {data.split: part}  # Any other split may overlap it.
+    return _images_of(splits, name, data, report, is_local=Path(name).exists())
+
+
+def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) -> ImageSource:
+    """Returns the images of Parquet files, whose rows are all one split."""
+    import datasets
+
+    for path in paths:
+        if set(re.findall("[a-z]+", path.name.lower())).intersection(HELD_OUT_SPLITS):
+            report.warn("a file that is named like test data is trained on", shown(path))
+    name, files = ", ".join(map(str, paths[:3])), [str(path.absolute()) for path in paths]
+    with explained(shown(name)):
+        rows = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
+    return _images_of({data.split: rows}, name, data, report, is_local=True)
+
+
+def _images_of(
+    splits: Mapping[str, Any], name: str, data: DataSpec, report: DataReport, *, is_local: bool
+) -> ImageSource:
+    training = [data.split] if data.split in splits else [s.strip() for s in data.split.split("+")]
+    if not all(split in splits for split in training):
+        raise UserError(
+            f"data.split: expected a split of {shown(name)} ({', '.join(splits)}), "
+            f'got "{data.split}"'
+        )
+    held_out = [s for s in HELD_OUT_SPLITS if s in splits and s not in training][:1]
+    for split in splits:
+        if split not in (*training, *held_out):
+            report.skip(
+                "a split that is neither trained on nor held out", shown(f"{name}, {split}")
+            )
+    tables = {
+        split: _Table(splits[split], shown(f"{name}, {split}"), data, report, is_local)
+        for split in (*training, *held_out)
+    }
+    records = (r for split, table in tables.items() for r in table.records(split in held_out))
+    return ImageSource(list(dict.fromkeys(tables[training[0]].names or ())), records)
+
+
+class _Table:
+    """One split."""
+
+    def __init__(
+        self, rows: Any, place: str, data: DataSpec, report: DataReport, is_local: bool
+    ) -> None:
+        import datasets
+
+        self._place, self._report, self._is_local = place, report, is_local
+        with explained(place):
+            features = rows.features or rows._resolve_features().features
+            self._image = self._column(features, "image", data.image_column, _images(features))
+            self._label = self._column(features, "label", data.label_column, _labels(features))
+            self._rows = rows.select_columns([self._image, self._label])
+            if isinstance(features[self._image], datasets.Image):
+                self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
+        for other in sorted(set(features) - {self._image, self._label}):
+            if (key := column_name(other)) in _SELECTING or (
+                key not in _LABEL_COLUMNS and mark_meaning(key) is not None
+            ):
+                report.warn(
+                    f"column {shown(other)} may say what not to learn, and is ignored", place
+                )
+        names = getattr(features[self._label], "names", None)
+        self.names = None if names is None else [class_name(name) for name in names]
+
+    def records(self, is_held_out: bool) -> Iterator[ImageRecord]:
+        self._report.note_read(f"columns {self._image} and {self._label}", self._place)
+        with explained(self._place):
+            for number, row in enumerate(self._rows, 1):
+                origin = f"{self._place}, row {number}"
+                if (label := self._class_of(row[self._label])) is None:
+                    self._report.skip("a row without a class", origin)
+                elif (content := self._content(row[self._image])) is None:
+                    self._report.skip("a row that does not contain its image", origin)
+                else:
+                    yield ImageRecord(content, label, origin, is_held_out)
+
+    def _column(
+        self, features: Mapping[str, Any], kind: str, named: str | None, found: list[str]
+    ) -> str:
+        if named in features or (named is None and len(found) == 1):
+            return named or found[0]
+        problem = f"{'several columns' if found else 'no column'} of {kind}s"
+        raise UserError(
+            f"{self._place} has {f'no column {named!r}' if named else problem}; set "
+            f"data.{kind}_column to one of {shown(', '.join(features))}"
+        )
+
+    def _class_of(self, value: object) -> str | None:
+        match value:
+            case None | "":
+                return None
+            case int() if self.names is not None:  # -1 marks a row without a label
+                return self.names[value] if 0 <= value < len(self.names) else None
+            case int() | str():
+                return class_name(str(value))
+        raise UserError(
+            f"{self._place}: expected one name or whole number in the column {self._label}, got "
+            f"{value!r:.40}; name another in data.label_column"
+        )
+
+    def _content(self, cell: object) -> Path | bytes | None:
+        """Returns an image's bytes or path, or None. A dataset on the hub cannot name a local file,
+        and no dataset can name a URL outside the hub."""
+        from datasets.utils.file_utils import xopen
+
+        match cell:
+            case bytes(content) | {"bytes": bytes(content)}:
+                return content
+            case {"path": str(path)} if self._is_local and Path(path).is_file():
+                return Path(path)
+            case {"path": str(path)} if _HUB_FILE.fullmatch(path):
+                with xopen(path, "rb") as file:
+                    return bytes(file.read())
+        return None
+
+
+def _images(features: Mapping[str, Any]) -> list[str]:
+    import datasets
+
+    return [
+        name
+        for name, kind in features.items()
+        if isinstance(kind, datasets.Image)
+        or (isinstance(kind, dict) and "bytes" in kind)
+        or getattr(kind, "dtype", None) in ("binary", "large_binary")
+    ]
+
+
+def _labels(features: Mapping[str, Any]) -> list[str]:
+    import datasets
+
+    usual = [name for name in features if name.lower() in _LABEL_COLUMNS]
+    typed = [name for name, kind in features.items() if isinstance(kind, datasets.ClassLabel)]
+    return [name for name in usual if name in typed] or typed or usual

@@ -1,0 +1,328 @@
+"""Chooses H, tau, the grace window and the density from measured links and step times.
+
+Every node plans for itself. Plans need not agree: a synchronizer's decides when its rounds open and
+close, and a payload describes its own density.
+
+Rounds fill the links (`link_budget.py`). Some earlier runs keep to `fixed_share.py` instead.
+"""
+
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from p2pdiloco.features import Features, Rules, features_of
+from p2pdiloco.pacing import schedule
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning import fixed_share, scaling
+from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
+from p2pdiloco.planning.link_budget import DENSITY_MIN as DENSITY_MIN
+from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
+
+SYNCS_PER_FULL_PERIOD = 1.25
+"""The least period over a merge's duration, so that it arrives before the next is due."""
+LEAD_STEPS = 1
+"""A round opens during the last step of its period, because snapshots are taken between steps."""
+DENSITY_FILLED = 1 / 16
+"""Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
+slow merge lengthens the period, whose denser payloads make the next merge slower still. Not
+so with a spreader, which passes a merge on at once."""
+DIVIDED_MIN_S = 2.0
+"""A divided batch shortens the period as long as that density fits, and down to this time. Each
+round also costs processor time and writes."""
+PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
+"""The fastest learners with this share of the throughput set the pace. Where the batch is divided,
+the others keep the work that misses a round, so fewer need to be awaited."""
+EMBEDDING_FACTOR_MAX = 8.0
+GRACE_MARGIN_S = 3.0
+"""The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
+SLOW_RATIO = 2.0
+"""Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
+INCLUDED_RATIO = 6.0
+"""A slow learner is in a round only if it has ended a step since the last merge. Where the batch is
+divided, the period leaves time for that to one that is up to this much slower."""
+SLOW_MIN_S = 0.25
+"""The shortest step that counts as slow. Waiting for it costs less than a snapshot per step."""
+UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
+"""A dense merge allows for 5 Mbit/s if no uplink is known, and for one that is at most this many
+times slower than the median."""
+STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
+"""Lower bounds on the step times and uplinks that peers claim, which are divided by."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Payloads:
+    """What a learner contributes in a period. A dense codec has no `density`."""
+
+    num_values: int
+    density: float | None
+    num_embedding_values: int = 0
+    """The size of fragment 0, if that holds only the embeddings."""
+    largest_share: float = 1.0
+    """The share of the values that the largest fragment has."""
+    dense_bytes: int = 0
+    """The size of all values in the run's codec, if that is dense."""
+    rules: Rules = "0.3"
+
+    @property
+    def features(self) -> Features:
+        return features_of(rules=self.rules, plans_rounds=True)
+
+    def density_of(self, fragment: int, density: float) -> float:
+        """Returns a fragment's density. A small embedding is sent denser, up to a quarter of all
+        values sent: nearly all of it changes at the start, and the model cannot predict until it
+        arrives."""
+        if fragment > 0 or not self.num_embedding_values:
+            return density
+        factor = min(EMBEDDING_FACTOR_MAX, self.num_values / (4 * self.num_embedding_values))
+        return min(DENSITY_MAX, density * max(1.0, factor))
+
+    def num_bytes(self, density: float) -> float:
+        return sparse_bytes(self.num_values, density)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurements:
+    """What the plan rests on. Uplinks are in bytes per second; unknowns are 0 or left out."""
+
+    steps_s: Sequence[float]
+    """The step times of the active learners, including ours."""
+    uplinks: Sequence[float]
+    own_uplink: float
+    sync_s: float
+    """The usual time from the opening of a round until we hold its merge."""
+    scale: "Scale | None" = None
+    """The swarm's size and the run's length, in a run that fills its links."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scale:
+    num_members: int
+    effective_members: float
+    has_spreader: bool
+    own_step_s: float
+    run_s: float
+    """How long the whole run takes at the swarm's speed."""
+    rates_follow_length: bool = False
+    steers: bool = True
+    """Whether batch and rates follow the plan. A script's do not."""
+    batch_steps: int = 1
+    """The steps into which the spec's batch is divided."""
+    own_least_steps: int = 1
+    pace_least_steps: int = 1
+    """The fewest steps of an update that keep our device busy, and that of the fastest learner."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundPlan:
+    """The period and density of adaptive rounds. `times` counts steps of `pace_s` seconds, and
+    `median_times` those of the median learner."""
+
+    times: SyncTimes
+    median_times: SyncTimes
+    pace_s: float
+    sync_s: float
+    period_reason: str
+    density: float | None
+    density_reason: str
+    batch_factor: int = 1
+    rate_factor: float = 1.0
+    """The factors on this learner's batch and rates, in a run that scales them."""
+    lead_steps: int = LEAD_STEPS
+    """The steps that a learner at the pace takes at once."""
+    pace_share: float = PACE_SHARE
+    dense_s: float = 0.0
+    """The time that the slowest member needs to upload the model at a byte per value."""
+    wait_s: float = 0.0
+    """The time of a round's uploads, where learners wait for them."""
+
+    @property
+    def period_s(self) -> float:
+        return self.times.inner_steps * self.pace_s
+
+    @property
+    def slow_step_s(self) -> float:
+        """The step time beyond which a learner offers its last snapshot."""
+        return max(SLOW_MIN_S, SLOW_RATIO * self.lead_steps * self.pace_s)
+
+    @property
+    def grace_s(self) -> float:
+        """The grace window, in which every other learner can reach a step boundary."""
+        return self.slow_step_s + GRACE_MARGIN_S
+
+    def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
+        """Whether learners that can set the pace are in step H, given (steps, step time)
+        of each. The median learner suffices too, so that a false claim of speed blocks nothing."""
+        due = schedule.window(self.times, fragment, version, self.lead_steps).opens
+        done = sum(_speed(step_s) for steps, step_s in learners if steps >= due)
+        if done and done >= self.pace_share * sum(_speed(step_s) for _, step_s in learners):
+            return True
+        counts = [steps for steps, _ in learners]
+        return schedule.is_due(self.median_times, fragment, version, counts, LEAD_STEPS)
+
+
+Plan = TypeVar("Plan", bound=RoundPlan)
+
+
+def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
+    """Plans the rounds. `least` has the spec's H and tau. It needs one learner's step time."""
+    is_divided = measured.scale and measured.scale.batch_steps > 1
+    pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
+    pace_s = pace_of(measured.steps_s, pace_share)
+    fills_links = measured.scale and payloads.density and measured.uplinks
+    budget = _budget_of(least, payloads, measured) if fills_links else None
+    least_s = _least_s(least, budget, measured, pace_s)
+    period_s, period_reason = least_s, "fixed, because the run paces its merges"
+    if payloads.features.always_fills_links or not least.slack_steps:
+        bounds = _bounds(least, budget, payloads, measured, pace_s)
+        period_s, period_reason = max((least_s, "the fewest steps that the run allows"), *bounds)
+    density, density_reason = _density(budget, payloads, measured, least_s, period_s)
+
+    def in_steps_of(step_s: float) -> SyncTimes:
+        steps = max(least.inner_steps, round(period_s / step_s))
+        return replace(
+            least,
+            inner_steps=steps,
+            slack_steps=least.slack_steps * steps // least.inner_steps,
+            overlap_steps=max(least.overlap_steps, math.ceil(measured.sync_s / step_s)),
+        )
+
+    plan = RoundPlan(
+        times=in_steps_of(pace_s),
+        median_times=in_steps_of(max(pace_s, statistics.median_low(measured.steps_s))),
+        pace_s=pace_s,
+        pace_share=pace_share,
+        sync_s=measured.sync_s,
+        period_reason=period_reason,
+        density=density,
+        density_reason=density_reason,
+    )
+    if not (measured.scale and measured.scale.steers):
+        return plan
+    dense_s = payloads.num_values / slowest_awaited(measured)
+    return scaled(replace(plan, dense_s=dense_s), measured.scale)
+
+
+def pace_of(steps_s: Sequence[float], share: float = PACE_SHARE) -> float:
+    """Returns the median step time, weighted by throughput. With the plain median, one GPU among
+    laptops would make hundreds of steps between merges."""
+    return 1 / schedule.self_weighted_median([_speed(step_s) for step_s in steps_s], share)
+
+
+def _speed(step_s: float) -> float:
+    return 1 / max(step_s, STEP_MIN_S)
+
+
+def scaled(plan: Plan, scale: Scale) -> Plan:
+    """Adds the factors on batch and rates to the plan of any strategy."""
+
+    def batch_factor(step_s: float) -> int:
+        return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
+
+    own = max(scale.own_least_steps, batch_factor(scale.own_step_s) if scale.own_step_s else 1)
+    batches, run_steps = own / scale.batch_steps, scale.run_s / plan.pace_s
+    if not scale.rates_follow_length:
+        batches, run_steps = scaling.rated_batches(batches, run_steps), math.inf
+    return replace(
+        plan,
+        batch_factor=own,
+        rate_factor=scaling.rate_factor(batches, scale.effective_members, run_steps),
+        lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
+    )
+
+
+def slowest_awaited(measured: Measurements) -> float:
+    """Returns the slowest uplink that rounds allow for. The median bounds a false claim."""
+    if not measured.uplinks:
+        return UPLINK_ASSUMED
+    return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
+
+
+def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget:
+    scale = measured.scale
+    return LinkBudget(
+        num_values=payloads.num_values,
+        largest_share=payloads.largest_share,
+        num_fragments=least.num_fragments,
+        num_members=scale.num_members if scale else len(measured.steps_s),
+        has_spreader=scale.has_spreader if scale else False,
+    )
+
+
+def _median_uplink(measured: Measurements) -> float:
+    return max(UPLINK_MIN, statistics.median_high(measured.uplinks))
+
+
+def _least_s(
+    least: SyncTimes, budget: LinkBudget | None, measured: Measurements, pace_s: float
+) -> float:
+    """Returns the time of H updates. Those of a divided batch count only while the links have room
+    for so many rounds."""
+    steps_s, scale = least.inner_steps * pace_s, measured.scale
+    if scale is None:
+        return steps_s
+    room_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured)) if budget else math.inf
+    return min(
+        scale.batch_steps * steps_s, max(scale.pace_least_steps * steps_s, room_s, DIVIDED_MIN_S)
+    )
+
+
+def _bounds(
+    least: SyncTimes,
+    budget: LinkBudget | None,
+    payloads: Payloads,
+    measured: Measurements,
+    pace_s: float,
+) -> list[tuple[float, str]]:
+    """Returns the lower bounds on the period, each with its reason."""
+    sync_s = measured.sync_s
+    hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
+    bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
+    if (scale := measured.scale) and scale.batch_steps > 1:
+        slow_s = max(
+            each for each in (pace_s, *measured.steps_s) if each <= INCLUDED_RATIO * pace_s
+        )
+        if slow_s > SLOW_RATIO * pace_s:
+            included_s = hidden_s + scale.pace_least_steps * slow_s
+            bounds.append((included_s, "lengthened, so that slow learners are in every round"))
+    if payloads.density and measured.uplinks:
+        uplink = _median_uplink(measured)
+        if budget:
+            link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
+        else:
+            link_s = fixed_share.link_s(payloads.num_values, payloads.density, uplink)
+        bounds.append((link_s, f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"))
+    if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
+        bounds.append(_dense_bound(least, payloads, measured))
+    return bounds
+
+
+def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
+    """Returns the period that a dense payload needs on the slowest uplink, and its reason."""
+    uplink, size = slowest_awaited(measured), payloads.dense_bytes
+    period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
+    return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"
+
+
+def _density(
+    budget: LinkBudget | None,
+    payloads: Payloads,
+    measured: Measurements,
+    least_s: float,
+    period_s: float,
+) -> tuple[float | None, str]:
+    """Returns the density that fills our uplink, or the median one, as all download our part."""
+    density, own = payloads.density, measured.own_uplink
+    if density is None:
+        return None, "the run's codec is dense"
+    if not own:
+        return density, "the run's setting; this uplink is not measured yet"
+    room_s = min(period_s, max(least_s, PERIOD_LONG_S))
+    if budget is None:
+        return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)
+    median = _median_uplink(measured)
+    if payloads.features.fits_payloads and not budget.has_spreader:
+        room_s = min(room_s, max(least_s, budget.period_s(DENSITY_FILLED, median)))
+    uplink, whose = (own, "this uplink") if own <= median else (median, "the median uplink")
+    return budget.density(room_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"

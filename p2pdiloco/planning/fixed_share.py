@@ -1,0 +1,62 @@
+"""Keeps rounds to a fixed share of the uplinks. Frozen: signed runs rely on it.
+
+This is the plan of unscaled runs before the rules of 0.5. Other runs use it only until an uplink is
+measured, and for the shortest period of a dense codec.
+"""
+
+from collections.abc import Sequence
+
+from p2pdiloco.planning.link_budget import (
+    DENSITY_MAX,
+    DENSITY_MIN,
+    PERIOD_LONG_S,
+    mbit_s_of,
+    sparse_bytes,
+)
+
+SYNCS_PER_PERIOD = 4
+"""The period as a multiple of a merge's duration, less one step. A quarter of the steps are then
+made in flight, and most of those are kept."""
+SYNCS_PER_PERIOD_MIN = 2
+COPIES = 4
+"""A member's uploads per period, in contributions: its own, and a merge of thrice that."""
+LINK_SHARE = 0.3
+"""The share of the median uplink that rounds may take. The load is uneven: a member that
+synchronizes several fragments sends more than twice the average."""
+LINK_SHARE_MAX = 0.4
+"""A member thins its payloads if they would take more of its own uplink than this."""
+LINK_SHARE_SPARE = 0.05
+"""It sends denser ones as long as they take less than this."""
+SPARE_PERIOD_S = 5.0
+"""A longer period brings no more room for that, since denser payloads would lengthen it further."""
+
+
+def hidden_s(sync_s: float, pace_s: float) -> float:
+    """Returns the shortest period that hides a merge of this duration."""
+    usual_s = min(SYNCS_PER_PERIOD * sync_s - pace_s, PERIOD_LONG_S)
+    return max(usual_s, SYNCS_PER_PERIOD_MIN * sync_s)
+
+
+def link_s(num_values: int, density: float, uplink: float) -> float:
+    """Returns the shortest period that suits this uplink, in bytes per second."""
+    upload_s, sparsest_s = (
+        COPIES * sparse_bytes(num_values, each) / uplink / LINK_SHARE
+        for each in (density, DENSITY_MIN)
+    )
+    return min(upload_s, max(sparsest_s, PERIOD_LONG_S))
+
+
+def density_for(
+    num_values: int, density: float, uplink: float, uplinks: Sequence[float], period_s: float
+) -> tuple[float, str]:
+    """Returns the run's `density`, lowered or raised to suit our uplink, and the reason."""
+    room = period_s / COPIES * uplink * LINK_SHARE_MAX
+    # Everybody downloads what we add, and a downlink is at least as fast as its uplink.
+    spare = min(period_s, SPARE_PERIOD_S) / COPIES * min([uplink * LINK_SHARE_SPARE, *uplinks])
+    reason = f"the run's setting; it fits this uplink of {mbit_s_of(uplink)}"
+    while density / 2 >= DENSITY_MIN and sparse_bytes(num_values, density) > room:
+        density, reason = density / 2, f"lowered to fit this uplink of {mbit_s_of(uplink)}"
+    while 2 * density <= DENSITY_MAX and sparse_bytes(num_values, 2 * density) <= spare:
+        density *= 2
+        reason = f"raised, because this uplink of {mbit_s_of(uplink)} has room"
+    return density, reason

@@ -1,0 +1,75 @@
+"""What an adaptive run chooses for given links and step times."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning import adaptive
+from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, plan_rounds
+
+LEAST = SyncTimes(inner_steps=12, num_fragments=6, overlap_steps=2, quorum=1, grace_factor=0.8)
+MBIT = 125_000
+
+
+def plan(millions=10, steps_s=(1.0,) * 4, mbit=(5,) * 4, sync_s=1.0, least=LEAST) -> RoundPlan:
+    uplinks = [each * MBIT for each in mbit]
+    measured = Measurements(steps_s=steps_s, uplinks=uplinks, own_uplink=uplinks[0], sync_s=sync_s)
+    return plan_rounds(least, Payloads(num_values=millions * 10**6, density=1 / 32), measured)
+
+
+def test_links_that_keep_up_leave_the_settings_of_the_spec() -> None:
+    assert (plan().times, plan().density) == (LEAST, 1 / 32)
+
+
+def test_a_slow_merge_lengthens_h_and_tau_and_leaves_the_grace_window() -> None:
+    slow = plan(sync_s=8.0)
+    assert (slow.times.inner_steps, slow.times.overlap_steps) == (31, 8)
+    assert slow.grace_s == plan().grace_s > 2 * slow.pace_s
+    assert "a merge takes 8.0 s" in slow.period_reason
+
+
+def test_a_larger_model_first_gets_a_longer_period_and_then_sparser_payloads() -> None:
+    large, huge = plan(millions=30), plan(millions=200)
+    assert 12 < large.period_s < huge.period_s == adaptive.PERIOD_LONG_S
+    assert huge.density < large.density == 1 / 32
+    assert plan(millions=2000).period_s > huge.period_s  # they cannot get any sparser
+
+
+def test_one_slow_link_thins_its_own_payloads_and_changes_nothing_for_others() -> None:
+    assert plan(mbit=(0.5, 5, 5, 5)).density < 1 / 32
+    assert plan(mbit=(5, 5, 5, 0.5)) == plan()
+
+
+def test_the_learner_with_most_of_the_throughput_sets_the_pace() -> None:
+    chosen = plan(steps_s=(10.0, 10.0, 3.0, 1.0))
+    assert chosen.pace_s == 1.0
+    assert chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (11, 1.0)])
+    assert not chosen.is_due(0, 1, [(1, 10.0), (1, 10.0), (4, 3.0), (10, 1.0)])
+
+
+def test_a_member_that_claims_speed_and_makes_no_steps_blocks_no_round() -> None:
+    chosen = plan(steps_s=(1.0, 1.0, 1e-9))
+    assert chosen.is_due(0, 1, [(12, 1.0), (12, 1.0), (0, 1e-9)])
+
+
+def test_a_paced_run_keeps_its_period() -> None:
+    assert plan(sync_s=30.0, least=replace(LEAST, slack_steps=4)).period_s == pytest.approx(12)
+
+
+@pytest.mark.parametrize(("num_embedded", "density"), [(1, 1 / 4), (100, 1 / 16), (400, 1 / 32)])
+def test_only_a_small_embedding_is_sent_denser(num_embedded: int, density: float) -> None:
+    payloads = Payloads(num_values=800, density=1 / 32, num_embedding_values=num_embedded)
+    assert [payloads.density_of(p, 1 / 32) for p in (0, 1)] == [density, 1 / 32]
+
+
+CLAIMS = st.lists(st.floats(0, 1e9, exclude_min=True), min_size=1, max_size=5)
+
+
+@given(CLAIMS, CLAIMS, st.floats(0, 1e6))
+def test_any_claims_of_peers_give_a_usable_plan(steps_s, mbit, sync_s) -> None:
+    chosen = plan(steps_s=steps_s, mbit=mbit, sync_s=sync_s)
+    assert chosen.times.inner_steps >= LEAST.inner_steps
+    assert adaptive.DENSITY_MIN <= chosen.density <= adaptive.DENSITY_MAX

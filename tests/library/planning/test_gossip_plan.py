@@ -1,0 +1,82 @@
+"""The plan of adaptive gossip: period, density, and the rounds that block."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning.adaptive import Measurements
+from p2pdiloco.planning.gossip import (
+    BLOCKED_SHARE_MAX,
+    LINK_SHARE,
+    SLOW_PERIOD_STEPS_MAX,
+    MixPlan,
+    MixSizes,
+    plan_mixes,
+)
+
+LEAST = SyncTimes(inner_steps=2, num_fragments=1, overlap_steps=1, quorum=1, grace_factor=0.8)
+SIZE = 10_000_000
+SPARSE = MixSizes(
+    mix="hypercube",
+    group_max=16,
+    num_values=SIZE,
+    whole_bytes=SIZE,
+    difference_bytes=None,
+    last_bytes=SIZE,
+)
+FACTORED = replace(SPARSE, outer_bytes=SIZE // 30, outer_group=16)
+
+
+def plan(
+    uplink: float,
+    sizes: MixSizes = SPARSE,
+    *,
+    own: float | None = None,
+    steps_s: tuple[float, ...] = (0.25,) * 4,
+    num_members: int = 4,
+) -> MixPlan:
+    own = uplink if own is None else own
+    uplinks = [each for each in (uplink, uplink, uplink, own) if each]
+    measured = Measurements(steps_s=steps_s, uplinks=uplinks, own_uplink=own, sync_s=0.0)
+    return plan_mixes(LEAST, sizes, measured, num_members)
+
+
+@pytest.mark.parametrize("uplink", [1e5, 6e5, 2.5e6])
+@pytest.mark.parametrize("num_members", [2, 16, 64])
+@pytest.mark.parametrize("mix", ["hypercube", "ring", "GlobalM1"])
+def test_mixing_fills_its_share_of_the_link(uplink: float, num_members: int, mix: str) -> None:
+    sizes = replace(SPARSE, mix=mix)
+    made = plan(uplink, sizes, num_members=num_members)
+    sent = sizes.mix1_bytes(num_members, made.density or 0.5)
+    assert sent / made.period_s / uplink == pytest.approx(LINK_SHARE, abs=0.05)
+
+
+def test_a_fast_link_gets_the_shortest_rounds_and_the_densest_differences() -> None:
+    assert (plan(1e9).times.inner_steps, plan(1e9).density) == (2, 0.5)
+
+
+def test_a_member_with_a_slow_uplink_keeps_the_period_and_sends_less() -> None:
+    slow, usual = plan(1e6, own=4e5), plan(1e6)
+    assert slow.times.inner_steps == usual.times.inner_steps
+    assert slow.density and usual.density and slow.density < 0.6 * usual.density
+
+
+def test_an_uplink_that_is_not_measured_is_said_to_be_assumed() -> None:
+    assert "assumed" in plan(0).period_reason and "not measured" in plan(0).density_reason
+
+
+def test_partners_that_are_not_remembered_get_whole_vectors() -> None:
+    assert plan(1e6, num_members=16).density and plan(1e6, num_members=17).density is None
+
+
+def test_a_false_claim_of_slow_steps_lengthens_the_period_within_a_bound() -> None:
+    assert plan(1e9, steps_s=(0.25, 0.25, 0.25, 1e9)).times.inner_steps == SLOW_PERIOD_STEPS_MAX
+
+
+@pytest.mark.parametrize("uplink", [1.0, 1e5, 1e7, 1e15])
+@pytest.mark.parametrize("step_s", [1e-9, 0.25, 10.0])
+def test_mix2_blocks_for_a_small_share_of_the_time(uplink: float, step_s: float) -> None:
+    made = plan(uplink, FACTORED, steps_s=(step_s,) * 4)
+    assert made.mix2_s <= BLOCKED_SHARE_MAX * made.mix2_rounds * made.period_s
+    assert made.mix2_rounds.bit_count() == 1
