@@ -22,7 +22,7 @@ from benchmarks.lab import Host, Lab, Rate, open_lab
 from benchmarks.links.interface_watch import watching_interface
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import Swarm, run_swarm
-from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco.spec import DEFAULTS, ModelSpec, RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
 NUM_MEMBERS, STEP_S = 3, 0.5
@@ -113,7 +113,8 @@ def main() -> None:
     parser = common_parser(__doc__, seconds=60)
     parser.add_argument("--mbit", type=float, nargs="+", default=[5.0, 20.0], help="the uplinks")
     options, links = parser.parse_args(), []
-    draft = noise_run(RunSpec(name="household", model=ModelSpec(preset="small")), options.set)
+    small = RunSpec(name="household", model=ModelSpec(preset="small"), defaults=DEFAULTS)
+    draft = noise_run(small, options.set)
     for mbit in options.mbit:
         with working_directory(f"household{mbit:g}", options.keep) as directory, open_lab() as lab:
             links.append(measure(draft, lab, directory, mbit, options.seconds))
