@@ -5,7 +5,7 @@ loss in the same time. Worth is interpolated between the rungs of that ladder, l
 swarm that takes longer than the ladder's time is divided by the excess.
 
 The swarm is the daemon's own code on a virtual clock (`benchmarks.harness.virtual_swarm`), with
-enforced uplinks and a first peer. It runs until `end.tokens`, and a member's final model is scored.
+enforced uplinks and a bootstrap peer. At `end.tokens`, a member's final model is evaluated.
 Settings are tuned on seed 0. Seeds 1 to 3 are reported, and seed 1 alone from 16 members on.
 
     python -m benchmarks.worth 4-at-250 gossip     these cells and their ladder

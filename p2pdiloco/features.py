@@ -58,8 +58,8 @@ class Features:
     outlasts_outages: bool
     """Nobody merges alone while the only other member is silent for a few seconds."""
     allows_for_scores: bool
-    """Nobody merges alone while the only other member scores, and the first peer's checks of lone
-    work keep to the budget of the learner that scores for it."""
+    """Nobody merges alone while the only other member scores, and the bootstrap peer's checks of
+    lone work keep to the budget of the learner that scores for it."""
     has_one_rank: bool
     """An adapter has its rank on fused experts too, where peft doubles it for some families."""
     always_fills_links: bool

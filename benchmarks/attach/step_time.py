@@ -5,8 +5,8 @@
 One process holds two copies of a model. One is attached to a new run with default settings, whose
 node runs on the same machine; the other knows nothing of us. They train in turns, and each turn is
 divided by its neighbour. On loopback merges come as often as the run allows, so this is the worst
-case. A turn includes the hook, with every snapshot and install. The first peer, which a member does
-not have beside it, does not follow the merges.
+case. A turn includes the hook, with every snapshot and install. The bootstrap peer, which a member
+does not have beside it, does not follow the merges.
 
 "On a core" is the CPU time of the training thread, which other programs disturb less. Models that
 are not named keep their stored results.

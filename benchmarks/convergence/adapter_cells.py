@@ -3,7 +3,7 @@
 A Llama of 0.12 M that was pretrained on the Bible learns GSM8K, with the default adapter. A step of
 the default batch takes a second, or six, as estimated for QLoRA at 8 B on a mid-range GPU. Each
 byte of a payload weighs as much as it would for rank 8 on a model of 8 B, and the nodes plan for
-that size. The first peer is at home too.
+that size. The bootstrap peer is at home too.
 """
 
 from dataclasses import dataclass, field, replace
@@ -25,11 +25,11 @@ class AdapterCell:
     uplink_mbit_s: float = 20.0
     steps: int = 600
     is_relayed: bool = False
-    """Whether all traffic between members passes through the first peer."""
+    """Whether all traffic between members passes through the bootstrap peer."""
     slowness: float = 1.0
     """The factor on the time of every step."""
     uplinks_mbit_s: tuple[float, ...] = ()
-    """Of each member, if they differ from the first peer's."""
+    """Of each member, if they differ from the bootstrap peer's."""
     late: tuple[float, ...] = ()
     """The share of the run after which each learner starts."""
     away: tuple[float, ...] = ()

@@ -113,7 +113,7 @@ class Node:
 
 
 class ChaosSwarm:
-    """A first peer and nodes; made by `running_chaos_swarm`."""
+    """A bootstrap peer and nodes; made by `running_chaos_swarm`."""
 
     def __init__(self, swarm: Swarm, nodes: Mapping[str, Node], laboratory: lab.Lab | None) -> None:
         self.root = swarm.root

@@ -2,9 +2,9 @@
 
 python -m benchmarks.faults.faulty_daemons "sign flipped" "false merge"     1 to 2 minutes for each
 
-A first peer and four nodes run on loopback, with the settings of a new run and a Llama of 0.18 M
-parameters. One node is a `benchmarks.harness.faulty_member`. It exits with 1 unless /api/status of
-each honest node names exactly that one, and they go on to the same model.
+A bootstrap peer and four nodes run on loopback, with the settings of a new run and a Llama of 0.18
+M parameters. One node is a `benchmarks.harness.faulty_member`. It exits with 1 unless /api/status
+of each honest node names exactly that one, and they go on to the same model.
 """
 
 import argparse

@@ -16,9 +16,9 @@ OUTPUT = RESULTS / "rollback"
 LONG_S = 60.0
 HEADS = ["The run goes back", "trials", "nodes", "median, s", "longest, s", f"over {LONG_S:.0f} s"]
 NOTES = f"""\
-Each trial has the first peer and {NUM_MEMBERS} members. One is killed as the order arrives, one \
-returns later, and one is new. A time runs from a node's hearing of the order until its replica \
-and its learner hold the state, and includes its outages. A fragment's state has 400 kB.
+Each trial has the bootstrap peer and {NUM_MEMBERS} members. One is killed as the order arrives, \
+one returns later, and one is new. A time runs from a node's hearing of the order until its \
+replica and its learner hold the state, and includes its outages. A fragment's state has 400 kB.
 
 Every ledger added up after every step. The last column counts those whose merged tokens were also \
 equal to the records' at the end; the others had been given too few records to tell."""

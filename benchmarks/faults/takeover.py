@@ -82,7 +82,7 @@ def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
         if pairs:
             new, old, scoring = map(fmean, zip(*pairs, strict=True))
             cells = f"{new:.1%}", f"{old:.1%}", f"{100 * (old - new):.1f}", f"{scoring:.1%}"
-            rows.append([f"{name} a first peer", str(len(pairs)), *cells])
+            rows.append([f"{name} a bootstrap peer", str(len(pairs)), *cells])
     num_broken = num_seeds - sum(map(len, shares.values()))
     return [*rows, ["with a broken promise", str(num_broken), "", "", "", ""]]
 

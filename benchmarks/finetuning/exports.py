@@ -6,7 +6,7 @@
 It needs the extra `gguf`, and `llama-server` and `ollama` on the PATH; conda-forge has both.
 Install them in two environments: Ollama crashes beside llama.cpp's libraries.
 
-A first peer and a member train on loopback. Each program gets the bare messages and applies the
+A bootstrap peer and a member train on loopback. Each program gets the bare messages and applies the
 template itself. Where an answer differs, the *gap* is by how much the exported model, in float32,
 prefers its own token to the other program's, in logits. It exits with 1 beyond a near tie.
 """

@@ -83,7 +83,7 @@ def invented_facts(count: int, seed: int) -> list[Fact]:
 
 
 def teach(folder: Path, model: str, facts: Sequence[Fact], options: Sequence[str]) -> Path:
-    """Runs `train` and a friend's `join` to their end. Returns the first peer's directory."""
+    """Runs `train` and a friend's `join` to their end. Returns the bootstrap peer's directory."""
     folder.mkdir()
     rows = (json.dumps({"question": each.question, "answer": each.answer}) for each in facts)
     (data := folder / "facts.jsonl").write_text("\n".join(rows))

@@ -4,7 +4,7 @@
 
 The owner and two members with one thread each share this machine, and train a LoRA adapter with the
 defaults. The owner ends the run once the members have made `--steps` on average. The losses are of
-the same held-out sample: a member's before its first step, and the first peer's of the final model.
+the same held-out sample: a member's before its first step, and the bootstrap peer's at the end.
 
 A command's memory is that of all its processes, every 2 s: their anonymous and shared pages, and
 the mapped files of the one that has most. So each member counts the base's weights in full,
@@ -87,7 +87,7 @@ def command(found: JsonObject, name: str, *arguments: object) -> str:
 
 
 def train(found: JsonObject, work: Path, steps: int) -> RunSpec:
-    """Runs the swarm to its end. The first peer's peak is that after its own check."""
+    """Runs the swarm to its end. The bootstrap peer's peak is that after its own check."""
     with Swarm(work, spec=None, launcher=EXECUTED, evaluates=True) as swarm, ExitStack() as stack:
         first, nodes = swarm.first, [swarm.join(name) for name in MEMBERS]
         for name, each in {"first peer": first, **swarm.nodes}.items():
@@ -100,7 +100,7 @@ def train(found: JsonObject, work: Path, steps: int) -> RunSpec:
         end = first.get()
         scores = end["overview"]["evaluation"]
         if scores["problem"]:
-            raise RuntimeError(f"the first peer has no final score: {scores['problem']}")
+            raise RuntimeError(f"the bootstrap peer has no final score: {scores['problem']}")
         found["loss_before"] = scores["base_loss"]
         found["loss_after"], found["num_merges"] = scores["loss"], end["merges_total"]
         first.leave()

@@ -1,4 +1,4 @@
-"""Real first peers and nodes, each with its log, status and child processes."""
+"""Real bootstrap peers and nodes, each with its log, status and child processes."""
 
 import contextlib
 import http.client
@@ -239,7 +239,7 @@ def _restore(contents: Mapping[Path, bytes], root: Path) -> None:
 
 
 class BootstrapProcess(PagedDaemon):
-    """The first peer of a run, whose `spec` is TOML, or None if `root` has a run.toml already.
+    """The bootstrap peer of a run, whose `spec` is TOML, or None if `root` has a run.toml already.
 
     Again in the same `root` it is the same peer, at the same address where `port` is named.
     """

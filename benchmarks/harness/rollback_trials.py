@@ -48,7 +48,7 @@ def rollback_world(
 
 
 def keep_state(world: World) -> Rollback:
-    """Has the first peer keep its next whole model, and returns the order that names it."""
+    """Has the bootstrap peer keep its next whole model, and returns the order that names it."""
     first = world.machines[GENESIS_DONOR]
     run_until(world, world.now + ADAPTIVE_RESUME_S, partial(_holds_merged_model, world, first))
     logs = [FragmentLog() for _ in first.replica]

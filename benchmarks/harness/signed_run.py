@@ -7,7 +7,7 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 
 
 def signed_spec(first_peer: Path) -> RunSpec:
-    """Returns the spec that the first peer with this directory has signed."""
+    """Returns the spec that the bootstrap peer with this directory has signed."""
     signed = read_signed_spec(first_peer)
     if signed is None:
         raise FileNotFoundError(f"{first_peer} holds no run")

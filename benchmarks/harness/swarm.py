@@ -23,7 +23,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 
 
 class Swarm:
-    """A first peer and nodes by name, all under `root`. On exit it kills whatever is left.
+    """A bootstrap peer and nodes by name, all under `root`. On exit it kills whatever is left.
 
     The arguments are those of `BootstrapProcess`; the launcher is also the nodes' default.
     """
@@ -57,7 +57,7 @@ class Swarm:
             daemon.end()
 
     def start_first(self) -> BootstrapProcess:
-        """Starts the first peer. It is always the same peer, and has the same `port` if named."""
+        """Starts the bootstrap peer. It is always the same peer, with the same `port` if given."""
         self.first = self._bootstrap()
         self._started.append(self.first)
         return self.first
@@ -71,7 +71,7 @@ class Swarm:
         port: int = 0,
         launcher: Launcher | None = None,
     ) -> NodeProcess:
-        """Starts a node with an invite, by default the first peer's; see its `invite_for`."""
+        """Starts a node with an invite, by default the bootstrap peer's; see its `invite_for`."""
         invite, launcher = invite or self.first.invite, launcher or self._launcher
         return self._add(NodeProcess(self.root / name, invite, port, machine, options, launcher))
 

@@ -209,7 +209,7 @@ def run_churn_trial(seed: int, by_invite: bool = True, online_s: float = ONLINE_
 
 
 def new_members(seed: int, by_invite: bool = True, strategy: str = "defaults") -> World:
-    """Half of these worlds have a first peer that follows the run."""
+    """Half of these worlds have a bootstrap peer that follows the run."""
     swarm = new_world(seed, strategy, NUM_MEMBERS).swarm
     return World(seed, replace(swarm, by_invite=by_invite))
 

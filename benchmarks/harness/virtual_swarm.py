@@ -60,7 +60,7 @@ class Member:
 
     name: str
     trainer: Trainer | None
-    """Without one the node follows the merges, as a first peer does."""
+    """Without one the node follows the merges, as a bootstrap peer does."""
     step_s: float = 1.0
     """The time for the spec's batch."""
     tamper: Callable[[NodeShell], None] = lambda shell: None

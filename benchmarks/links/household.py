@@ -3,7 +3,7 @@
     python -m benchmarks.links.household [--mbit 5 20]
 
 Three real daemons merge the 10 M model, each behind an uplink of that rate, with learners that add
-noise in place of training. The first peer is not shaped. Each member's host pings it, first before
+noise in place of training. The bootstrap peer is not shaped. Each member's host pings it before
 any node runs and then during training. The router holds 100 ms and 32 KiB before it drops packets.
 """
 

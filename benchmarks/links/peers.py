@@ -36,7 +36,7 @@ class Finish:
 
     @property
     def seconds(self) -> float:
-        """Until the first peer held its final model."""
+        """Until the bootstrap peer held its final model."""
         return float(self.probes[0].events("done", self.started)[0]["at"])
 
     def travel(self, rank: int) -> Vector:

@@ -24,7 +24,7 @@ token. Each arm is one run. torchft sends float32, since its 8-bit all-reduce ne
 
 | Figure | Meaning |
 | --- | --- |
-| loss | Held-out nats per byte of the first peer's final model. |
+| loss | Held-out nats per byte of the bootstrap peer's final model. |
 | time share | The time until it held that model, over the 300 s that the cell's tokens take. |
 | worth | In machines, as in `benchmarks.worth`, if its ladder is stored. Less time earns nothing. |
 | uplink used | What the interfaces sent, with headers. |

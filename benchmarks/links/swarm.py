@@ -187,7 +187,7 @@ def run_swarm(
     script: Callable[[Swarm], Coroutine[None, None, JsonObject]],
     launcher: Forked = RECORDED,
 ) -> tuple[Swarm, JsonObject]:
-    """Starts the first peer and runs the script. Returns the ended swarm and the result."""
+    """Starts the bootstrap peer and runs the script. Returns the ended swarm and the result."""
     torch.set_num_threads(1)
     _sign(draft, directory)
     Probe(directory=directory, name="first", step_s=0.0).export()  # it holds states, too

@@ -7,7 +7,7 @@ An owner and four members are each behind a NAT of their own, one of them symmet
 Mbit/s up and 50 down. The relay has 100 Mbit/s. Daemons are real and have the default settings.
 They train a Llama of 0.12 M parameters, each slowed to 128 tokens/s so that two cores do.
 
-relay        the first peer is stopped for 10 minutes
+relay        the bootstrap peer is stopped for 10 minutes
 vpn          a second, shared network and no relay
 moved        the owner's router gets a new address
 moved-port   the same without a relay, where the owner and one member can be dialed
@@ -63,7 +63,7 @@ def on_a_vpn(homes: Homes, minutes: float) -> Figures:
 
 
 def after_a_move(homes: Homes, _minutes: float) -> Figures:
-    """Back: the first peer hears every member, and holds merges of tokens trained since."""
+    """Back: the bootstrap peer hears every member, and holds merges of tokens trained since."""
     found = _meet(homes)
     time.sleep(SETTLED_S)
     homes.lab.move(homes.lab.hosts["owner"])
@@ -76,7 +76,7 @@ def after_a_move(homes: Homes, _minutes: float) -> Figures:
         heard = sum((member.last_seen or 0) > known_at for member in view.members)
         return heard == len(MEMBERS) and all_reached(view.versions, head)
 
-    wait_until("the first peer to be back", is_back)
+    wait_until("the bootstrap peer to be back", is_back)
     homes.swarm.wait_until_together()
     return found | {"back_after_s": round(time.time() - moved_at)}
 

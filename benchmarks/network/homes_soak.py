@@ -2,7 +2,7 @@
 
 p2pd resets a relayed connection after 30 minutes, or after 4 GiB. The members reach the first
 limit by themselves. For the second, one more invited peer downloads the first weights from the
-first peer again and again.
+bootstrap peer again and again.
 """
 
 import asyncio

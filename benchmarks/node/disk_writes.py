@@ -2,7 +2,7 @@
 
     python -m benchmarks.node.disk_writes [--minutes 30] [--members 2] [--upload 20mbit]
 
-A first peer and real members follow a run with the defaults of 0.3.0. Their learners sleep
+A bootstrap peer and real members follow a run with the defaults of 0.3.0. Their learners sleep
 through each step and add noise, and write a checkpoint of the size of Adam's moments. The count is
 the kernel's, for the whole process tree of each daemon. It starts once every member trains, so it
 leaves out the download, and it leaves out the save with which a daemon ends. Linux only.
@@ -109,7 +109,7 @@ def report(result: JsonObject, options: argparse.Namespace) -> str:
     columns = ["", "written, MB", "GB a day", "at exit, MB", "merges", "CPU", "peak memory, GB"]
     rows = [
         [
-            "first peer" if name == "boot" else name,
+            "bootstrap peer" if name == "boot" else name,
             f"{each['written_bytes'] / 1e6:,.0f}",
             f"{_per_day(each) / 1e9:,.1f}",
             f"{each['written_at_exit_bytes'] / 1e6:,.0f}",

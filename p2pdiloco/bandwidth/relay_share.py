@@ -24,7 +24,7 @@ class RelayLoad:
     """As the relay has measured it, or 0 if it does not tell."""
     users: frozenset[str]
     is_dedicated: bool
-    """Any other relay is a member or a first peer, and needs a part for itself."""
+    """Any other relay is a member or a bootstrap peer, and needs a part for itself."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

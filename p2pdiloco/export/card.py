@@ -36,7 +36,7 @@ class Outcome:
     held_out: str
     """The loss in words, or why there is none."""
     members: tuple[str, ...] | None
-    """The members who asked to be named; only the first peer knows them."""
+    """The members who asked to be named; only the bootstrap peer knows them."""
 
 
 def lineage_of(origin: Origin) -> dict[str, Any]:
@@ -147,7 +147,7 @@ def _settings(spec: RunSpec) -> Iterator[str]:
 
 def _members(names: tuple[str, ...] | None) -> str:
     if names is None:
-        return "Only an export of the run's first peer names members."
+        return "Only an export of the run's bootstrap peer names members."
     if not names:
         return "No member asked to be named."
     return "These members asked to be named:\n\n" + "\n".join(f"- {_code(n)}" for n in names)

@@ -46,7 +46,7 @@ class Credential(NamedTuple):
 
     @property
     def is_owners(self) -> bool:
-        """Whether it is the first peer's, or that of the node which `train` runs beside it."""
+        """Whether it is the bootstrap peer's, or that of the node which `train` runs beside it."""
         return self.grant.expires_at == NEVER
 
 

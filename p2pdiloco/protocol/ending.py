@@ -3,9 +3,9 @@
 Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
 rollback can take it up again. A model is *confirmed* once a node of another machine was seen to end
 with it. Nodes of one machine are away together, so their agreement is enough only while no partner
-is missing. The first peer then *seals* the model: a member that returns later takes it, however
-much it has trained alone. Only a heavier model that is confirmed breaks the seal, since the first
-peer may have missed the real end.
+is missing. The bootstrap peer then *seals* the model: a member that returns later takes it, however
+much it has trained alone. Only a heavier model that is confirmed breaks the seal, since the
+bootstrap peer may have missed the real end.
 """
 
 from collections.abc import Sequence
@@ -95,7 +95,7 @@ class Ending:
         node.end.sealed_by = node.me if node.config.is_observer and self.is_final else None
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Follows the first peer's seal, or breaks our own for a heavier confirmed model."""
+        """Follows the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
         node = self.node
         if not node.is_ending:
             return

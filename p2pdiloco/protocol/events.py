@@ -239,7 +239,7 @@ class OrdersFound:
 
 @dataclass(frozen=True, slots=True)
 class InvitesListed:
-    """At the first peer: the names of the members' invites, and of those that nobody has used."""
+    """At the bootstrap peer: the names of the members' invites, and of the unused ones."""
 
     names: Mapping[PeerId, str] = field(default_factory=dict)
     unused: tuple[str, ...] = ()

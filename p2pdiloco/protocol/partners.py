@@ -25,7 +25,7 @@ class Partners:
         self._node = node
         self._known: dict[PeerId, Partner] = {}
         self.invite_names: Mapping[PeerId, str] = {}
-        """At the first peer: the names that the owner has given."""
+        """At the bootstrap peer: the names that the owner has given."""
 
     def beat(self) -> None:
         """Takes in the membership. One that left with another final model stays a partner."""

@@ -148,7 +148,7 @@ class RunEnd:
     confirmed: list[str] = field(default_factory=list)
     """The same for the nodes of other machines."""
     sealed_by: PeerId | None = None
-    """The first peer, once it holds the final model. No other peer is followed then."""
+    """The bootstrap peer, once it holds the final model. No other peer is followed then."""
 
 
 Lease = tuple[PeerId | None, int, int]
@@ -262,7 +262,7 @@ class CoreState:
 
     @property
     def is_beside_first_peer(self) -> bool:
-        """Whether the first peer is running on this node's machine."""
+        """Whether the bootstrap peer is running on this node's machine."""
         known = map(self.membership.members.get, self.config.genesis_donors[:1])
         return any(m and m.alive(self.now) and self.shares_machine(m.heartbeat) for m in known)
 

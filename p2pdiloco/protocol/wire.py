@@ -138,7 +138,7 @@ class Heartbeat:
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     kind: Literal["heartbeat"] = "heartbeat"
     is_observer: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender follows the merges without ever training, as the first peer does."""
+    """Whether the sender follows the merges without ever training, as the bootstrap peer does."""
     wants_credit: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender agrees that a model card lists its name."""
     orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None
@@ -151,7 +151,7 @@ class Heartbeat:
     is_ending: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has stopped its learner for the end of the run."""
     is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender is a first peer whose heads are the final model."""
+    """Whether the sender is a bootstrap peer whose heads are the final model."""
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False

@@ -55,7 +55,7 @@ class Audits:
         return Finding(contribution.peer, "inflated" if is_inflated else "harmful", evidence)
 
     def audit(self, machine: Machine, action: actions.AuditMerge) -> None:
-        """Fetches all inputs at once, each from the first peer that serves it."""
+        """Fetches all inputs at once, each from the bootstrap peer that serves it."""
         world, record, done_at = self.world, action.record, self.world.now
         for author, (wanted, num_bytes, _) in _inputs_of(record):
             peers = (machine.name, author, *action.donors)

@@ -152,7 +152,7 @@ class Disk:
     """The digests of a false record's inputs, by the record's digest."""
     fallback: list[FragmentLog] | None = None
     kept: list[list[FragmentLog]] = field(default_factory=list)
-    """The first peer's states for a rollback."""
+    """The bootstrap peer's states for a rollback."""
 
     def logs_of(self, fragment: int) -> list[FragmentLog]:
         return [logs[fragment] for logs in (self.fragments, self.fallback, *self.kept) if logs]

@@ -306,7 +306,7 @@ class ActionHandlers:
         return (is_genesis and other.is_observer) or _has_item(other, transfer) if other else None
 
     def _is_file_server(self, peer: PeerId) -> bool:
-        """Whether this is a first peer that runs no node. It never fails, and has version 0."""
+        """Whether this is a bootstrap peer that runs no node. It never fails, and has version 0."""
         return peer == GENESIS_DONOR and not self.world.swarm.has_observer
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:

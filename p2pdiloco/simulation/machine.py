@@ -297,7 +297,7 @@ class Machine:
     """By digest, the contributions that auditors may fetch."""
     is_observer: bool = False
     is_owners: bool = False
-    """Whether it is the node that `train` runs on the first peer's host."""
+    """Whether it is the node that `train` runs on the bootstrap peer's host."""
     only_serves: bool = False
     """Whether it has finished without the owner, and stays without a learner."""
     invite: str | None = None

@@ -65,7 +65,7 @@ HOME_LINKS = LinkKind(
 )
 """Cable and DSL links, half of them behind a NAT."""
 RELAY_LINK = Link(latency_s=0.01)
-"""The first peer is in a data centre."""
+"""The bootstrap peer is in a data centre."""
 
 
 @dataclass(slots=True)

@@ -1,6 +1,6 @@
 """Trials of a new run left alone until its end, with sleeps, hangs and changes of speed.
 
-The first machine is the owner's node, which shares its host with the first peer.
+The first machine is the owner's node, which shares its host with the bootstrap peer.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""Simulates the owner, who signs orders and hands them to the first peer."""
+"""Simulates the owner, who signs orders and hands them to the bootstrap peer."""
 
 from collections.abc import Iterable
 
@@ -31,8 +31,8 @@ class Owner:
         return order
 
     def _deliver(self) -> None:
-        """Tries until one node has the log: the observer, or without one any member that the first
-        peer reaches. All others depend on gossip."""
+        """Tries until one node has the log: the observer, or without one any member that the
+        bootstrap peer reaches. All others depend on gossip."""
         world = self.world
         takers = [
             machine

@@ -37,7 +37,7 @@ from p2pdiloco.strategies.settings import sync_times_of
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
 GENESIS_DONOR = PeerId("genesis-donor")
-"""The first peer. It is one of the machines only if it observes."""
+"""The bootstrap peer. It is one of the machines only if it observes."""
 STEP_TOKENS = 512
 TOKENS_PER_STEP = (STEP_TOKENS // 4, STEP_TOKENS // 2, STEP_TOKENS)
 STALL_S = 1.0
@@ -96,7 +96,7 @@ class Swarm:
     invites: tuple[str, ...] = ()
     """Labels for the first machines. Those with the same share an invite; others have their own."""
     has_observer: bool = False
-    """Whether the first peer runs a node, beside `num_machines`."""
+    """Whether the bootstrap peer runs a node, beside `num_machines`."""
     deals_data: bool = False
     """With `autoscales`: whether the members share out one shard of data."""
     slack_steps: int = 0

@@ -1,4 +1,4 @@
-"""The paths of a run's files in the directory of a node or the first peer.
+"""The paths of a run's files in the directory of a node or the bootstrap peer.
 
     DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub;
                                without one, the hub's files until the first states are built

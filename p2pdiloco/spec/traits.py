@@ -51,7 +51,7 @@ class TaskTraits:
     grace_least_s: float = 0.0
     """The shortest time for which a round waits for stragglers."""
     why_unscored: str | None = None
-    """The reason why no first peer can compute a held-out loss, if there is one."""
+    """The reason why no bootstrap peer can compute a held-out loss, if there is one."""
 
     @property
     def has_held_out(self) -> bool:

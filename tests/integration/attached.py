@@ -21,7 +21,7 @@ attach = partial(p2pdiloco.attach, **ON_LOOPBACK)
 
 
 class Run:
-    """A first peer, and nodes that wait for scripts."""
+    """A bootstrap peer, and nodes that wait for scripts."""
 
     def __init__(self, root: Path, spec: str) -> None:
         self.root = root

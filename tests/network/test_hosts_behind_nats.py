@@ -78,7 +78,7 @@ def test_a_relay_that_comes_back_serves_two_hosts_behind_nats_again(
 def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
     lab: Lab, tmp_path: Path
 ) -> None:
-    """Though it may be that it dialed those for whom it relays, through the first peer."""
+    """Though it may be that it dialed those for whom it relays, through the bootstrap peer."""
     town, member = lab.public("town"), lab.public("member")
     hidden = [lab.behind_nat("home", symmetric=True), lab.firewalled("office")]
 

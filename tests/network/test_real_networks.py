@@ -68,7 +68,7 @@ class LabSwarm(Swarm):
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabSwarm]:
-    """Two nodes behind NATs of their own, and a first peer that both can dial."""
+    """Two nodes behind NATs of their own, and a bootstrap peer that both can dial."""
     with required_lab() as lab:
         with LabSwarm(lab, tmp_path_factory.mktemp("networks")) as running:
             for name in ("home-a", "home-b"):

@@ -1,4 +1,4 @@
-"""The directories that nodes and first peers leave behind, made without running them."""
+"""The directories that nodes and bootstrap peers leave behind, made without running them."""
 
 import json
 import os

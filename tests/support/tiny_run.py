@@ -78,7 +78,7 @@ def new_replica() -> Replica:
 
 
 class GenesisContent:
-    """The first peer: version 0 of everything."""
+    """The bootstrap peer: version 0 of everything."""
 
     async def records(self, fragment: int, since: int) -> RecordsPage:
         return RecordsPage((), ((0, GENESIS[fragment].digest),))

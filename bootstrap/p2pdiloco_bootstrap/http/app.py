@@ -1,4 +1,4 @@
-"""The first peer's network side: DHT role, key and genesis weights.
+"""The bootstrap peer's network side: DHT role, key and genesis weights.
 
 `p2pdiloco_daemon.first_peer` runs it.
 """

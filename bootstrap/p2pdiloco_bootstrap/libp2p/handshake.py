@@ -34,8 +34,8 @@ REFUSED_S = 2.0
 """A refusal is remembered for this long, so that a stranger's requests cost no more handshakes."""
 
 HANDSHAKES_MAX = 256
-"""The most concurrent handshakes in each direction. A restarted first peer meets 1,000 members in a
-few seconds."""
+"""The most concurrent handshakes in each direction. A restarted bootstrap peer meets 1,000 members
+in a few seconds."""
 HANDSHAKES_PER_PEER = 2
 
 SWEEP_S = 2.0

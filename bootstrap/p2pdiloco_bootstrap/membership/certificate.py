@@ -33,7 +33,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 
 LINKS_MAX = 8
-"""A chain grows only while newcomers cannot reach the first peer, which shortens it to two."""
+"""A chain grows only while newcomers cannot reach the bootstrap peer, which shortens it to two."""
 
 CERTIFICATE_BYTES_MAX = 3072
 """A link has 340 bytes."""

@@ -1,6 +1,6 @@
 """Tickets: one line of text with which an owner claims a relay for a run.
 
-A relay may start before the run exists. Its ticket has its addresses and a secret. The first peer
+A relay may start before the run exists. Its ticket has addresses and a secret. The bootstrap peer
 shows the secret and hands over an invite, by which the relay becomes a member of that run alone.
 """
 

@@ -47,7 +47,7 @@ class OwnDaemon:
 
     @property
     def invite(self) -> str | None:
-        """A first peer's invite, once it serves."""
+        """A bootstrap peer's invite, once it serves."""
         return self._command.invite
 
     def why_ended(self) -> str | None:
@@ -87,7 +87,7 @@ class OwnDaemon:
             self._process.wait()
 
     def let_go(self) -> int | None:
-        """Releases a first peer, and waits until it has left. Returns its pid if it stays."""
+        """Releases a bootstrap peer, and waits until it has left. Returns its pid if it stays."""
         self.release()
         deadline = time.monotonic() + LEAVE_S
         while self._process.poll() is None and time.monotonic() < deadline:

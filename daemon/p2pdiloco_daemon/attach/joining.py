@@ -154,7 +154,7 @@ class Membership:
             daemon.release()
 
     def leave(self) -> None:
-        """Leaves, and waits for the daemons that this script started, unless the first peer
+        """Leaves, and waits for the daemons that this script started, unless the bootstrap peer
         stays."""
         try:
             if self.leader:
@@ -172,7 +172,7 @@ class Membership:
         request = self._request
         if request.start:
             self._first_peer = FirstPeer(request.start, request.bootstrap_options)
-            self.invite = self._wait(self._first_peer.invite, lambda: "starting the first peer")
+            self.invite = self._wait(self._first_peer.invite, lambda: "starting the bootstrap peer")
             request.say(f"the invite to the run in {request.start}:\n\n{self.invite}\n")
         self.link = link = NodeLink(self.invite, request.directory, request.join_options)
         self._attachment = self._wait(link.poll, lambda: link.reason)

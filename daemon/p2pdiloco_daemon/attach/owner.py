@@ -1,4 +1,4 @@
-"""Writes the spec of a script's run, and runs its first peer."""
+"""Writes the spec of a script's run, and runs its bootstrap peer."""
 
 import argparse
 import math
@@ -57,7 +57,7 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
 
 
 def spec_text(path: Path, layout: ModuleLayout) -> str:
-    """Renders the run's spec. Its name is unique, because it names the first peer's directory."""
+    """Renders the run's spec. Its name is unique, since it names the bootstrap peer's directory."""
     stem = re.sub("[^a-z0-9]+", "-", path.stem.lower()).strip("-")[:50] or "run"
     is_dense = is_sent_whole(layout.num_values("trained"), layout.num_values("fixed"))
     trained = [layout.tensors[name] for name in layout.names("trained")]
@@ -68,7 +68,7 @@ def spec_text(path: Path, layout: ModuleLayout) -> str:
 
 
 class FirstPeer:
-    """The first peer of the run in a spec file. It is started unless it runs already."""
+    """The bootstrap peer of the run in a spec file. It is started unless it runs already."""
 
     def __init__(self, path: Path, options: Sequence[str]) -> None:
         parser = argparse.ArgumentParser(add_help=False)
@@ -90,7 +90,7 @@ class FirstPeer:
         if self.daemon is None:
             return self._invite_to_running_peer()
         if reason := self.daemon.why_ended():
-            raise UserError(f"the first peer has ended: {reason}")
+            raise UserError(f"the bootstrap peer has ended: {reason}")
         return self.daemon.invite
 
     def leave(self, own_node: str | None) -> str | None:
@@ -110,7 +110,7 @@ class FirstPeer:
             return None
         return (
             f"other members are still in the run, so this script's model is not the final one. The "
-            f"first peer {follows}; get the result with: p2pdiloco export model --from "
+            f"bootstrap peer {follows}; get the result with: p2pdiloco export model --from "
             f"{shlex.quote(str(self._directory))}"
         )
 

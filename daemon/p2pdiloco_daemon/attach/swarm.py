@@ -66,7 +66,7 @@ def attach(
             later is followed. A loop that updates the weights itself calls `Swarm.step`.
         invite: The invite to the run.
         start: In place of an invite, the owner's spec file, such as "run.toml". It is written from
-            the model unless it exists, and the run's first peer is started unless it is running.
+            the model unless it exists, and the run's bootstrap peer is started unless it runs.
         wait_for: With `start`, the members that a new run waits for, this one included. The wait
             has no time limit, and `p2pdiloco start` ends it.
         directory: The node's directory. With neither `invite` nor `start`, it names the run.

@@ -1,4 +1,4 @@
-"""`p2pdiloco bootstrap FILE`: signs a run's spec and runs its first peer."""
+"""`p2pdiloco bootstrap FILE`: signs a run's spec and runs its bootstrap peer."""
 
 import argparse
 import asyncio
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
 PORT = 8600
-"""TCP port of the first peer: one fixed number to open or forward."""
+"""TCP port of the bootstrap peer: one fixed number to open or forward."""
 
 PAGE_PORT = 8699
 """The port of its status page. Nodes take 8700, and those of a demo count up from there."""
@@ -279,7 +279,7 @@ def _options(
 
 
 def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> None:
-    """Runs the first peer until it is stopped, or its companion returns."""
+    """Runs the bootstrap peer until it is stopped, or its companion returns."""
     from p2pdiloco_daemon.first_peer.app import run_first_peer
 
     configure_logging()

@@ -43,7 +43,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "doctor",
         help="check whether this machine can take part",
-        description="Checks Python, torch, memory, disk, clock and the way to the run's first "
+        description="Checks Python, torch, memory, disk, clock and the way to the run's bootstrap "
         "peer and back, and says what to do about each. It joins nothing, and only asks a running "
         "node. The exit code is 1 if it finds a problem.",
     )
@@ -73,7 +73,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--listen",
         type=host_and_port,
         metavar="HOST:PORT",
-        help="address at which the first peer tries to dial this machine (default: the node's)",
+        help="address at which the bootstrap peer tries to dial this machine (default: the node's)",
     )
     parser.add_argument("--json", action="store_true", help="print the findings as JSON")
     parser.set_defaults(run=run)

@@ -43,7 +43,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "export",
         help="write the run's model as a Hugging Face checkpoint",
-        description="Writes the merged model that a node or first peer holds to DIR: "
+        description="Writes the merged model that a node or bootstrap peer holds to DIR: "
         "the checkpoint that the run began with, with new weights and a model card. The node "
         "may be running. Of a run without an end, whose learning rate does not decay, it writes "
         "the average of recent merged models.",
@@ -55,7 +55,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         dest="node",
         type=directory_path,
         metavar="NODE_DIR",
-        help="directory of the node or first peer (default: the one with the run's newest model)",
+        help="directory of the node or bootstrap peer (default: the one with the newest model)",
     )
     add_run_choice(source)
     which = parser.add_mutually_exclusive_group()
@@ -67,7 +67,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--best",
         action="store_true",
-        help="write the model with the best held-out loss or reward, which the first peer keeps",
+        help="write the model with the best held-out loss or reward, kept by the bootstrap peer",
     )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
@@ -258,7 +258,7 @@ def _which_model(averages: Sequence[Average]) -> str:
     if any(average.weight < WEIGHT_MIN for average in averages):
         words += (
             "\nthis node has had little time to average, so one that has followed the run for "
-            "longer, such as the first peer, may hold a better model"
+            "longer, such as the bootstrap peer, may hold a better model"
         )
     return words
 
@@ -331,17 +331,17 @@ def _require_model(node: Path, best: bool) -> None:
         return
     if (node / JOIN_FILE).exists():
         if best:
-            raise UserError("only the first peer keeps a best model; name its --dir with --from")
+            raise UserError("only the bootstrap peer keeps a best model; give --from its --dir")
     elif not (node / SPEC_FILE).exists():
         raise UserError(
             f"{node} has not joined a run yet; --from takes the --dir of a `join` or `bootstrap`"
         )
     elif not (node / "fragments").exists():
         raise UserError(
-            f"the first peer in {node} does not follow the merges; name a member with --from"
+            f"the bootstrap peer in {node} does not follow the merges; name a member with --from"
         )
     elif best:
         raise UserError(
-            f"the first peer in {node} has not scored a model yet; its status page says why. "
+            f"the bootstrap peer in {node} has not scored a model yet; its status page says why. "
             "Leave out --best for the current model"
         )

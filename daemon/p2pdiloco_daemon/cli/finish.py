@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
         _cool_down(owned, arguments.cool_down)
     else:
         _finish(owned)
-    print("the first peer and each member say when they hold the final model, and how to export it")
+    print("each peer says when it holds the final model, and how to export it")
     return 0
 
 
@@ -120,7 +120,7 @@ def _tokens_merged(known: MembersFile) -> int:
     """Returns the current count. A stale one could end the run without a decay."""
     if not (is_current(known) and known.versions):
         raise UserError(
-            "it is not known how far the run is, because its first peer is not running or does not "
+            "the run's progress is unknown, because its bootstrap peer is not running or does not "
             "follow the merges; start `p2pdiloco bootstrap` again, or read the merged tokens on a "
             "member's page and give `p2pdiloco amend --end-tokens` a fifth more"
         )

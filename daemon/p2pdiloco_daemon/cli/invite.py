@@ -16,7 +16,7 @@ from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE
 NAME_CHARS_MAX = 64
 LIFETIME_S_MAX = 3650 * 86400
 MEMBERS_NAMED, ADDRESSES_PER_MEMBER = 3, 2
-"""An invite names these beside the first peer. Each address makes it 100 characters longer."""
+"""An invite names these beside the bootstrap peer. Each address makes it 100 characters longer."""
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LIFETIME = re.compile(
@@ -36,7 +36,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--name",
         type=invite_name,
         default="",
-        help="who it is for; only you see it, in `members` and on the first peer's page",
+        help="who it is for; only you see it, in `members` and on the bootstrap peer's page",
     )
     parser.add_argument(
         "--expires",
@@ -67,16 +67,16 @@ def run(arguments: argparse.Namespace) -> int:
     if owned.spec.security.by_invite:
         print(SHARED_INVITE, file=sys.stderr)
     if narrow := owned.members().narrow_audience:
-        print(f"who can reach the first peer: {narrow}", file=sys.stderr)
+        print(f"who can reach the bootstrap peer: {narrow}", file=sys.stderr)
     if owned.members().is_finished or owned.files.orders().has_finish:
         print("the run has ended, so a newcomer only fetches the final model", file=sys.stderr)
     return 0
 
 
 def addresses_to_invite_to(known: MembersFile) -> list[str]:
-    """Returns the first peer's addresses, and a few members' for when it is down."""
+    """Returns the bootstrap peer's addresses, and a few members' for when it is down."""
     if not known.addresses:
-        raise UserError("the first peer's address is not known; run `p2pdiloco bootstrap` first")
+        raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
     direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]
     by_member = groupby(direct, key=lambda address: address.rpartition("/")[2])
     others = [

@@ -37,7 +37,7 @@ COMMANDS = {
     "resume": "end a pause",
     "limit": "set or show what the node may use, and when",
     "leave": "end the node, and keep the service from starting it",
-    "service": "start this machine's node, first peer or relay at login",
+    "service": "start this machine's node, bootstrap peer or relay at login",
     "invite": "owner: make an invite",
     "members": "owner: list the members and invites",
     "start": "owner: start without the members that the run waits for",

@@ -29,7 +29,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "members",
         help="owner: list the members and invites",
-        description="Lists what the first peer knows of each member: the name of its invite, its "
+        description="Lists what the bootstrap peer knows of each member: its invite's name, its "
         "merged tokens, when it was last seen, how often it was refused, and what it calls itself.",
     )
     parser.add_argument("--json", action="store_true", help="print JSON, for programs")
@@ -107,7 +107,7 @@ def _show(listing: JsonObject, now: float) -> None:
         columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
         rows = [_member_row(m, listing["num_orders"], now) for m in members]
         if any(names := [_own_name(m) for m in members]):
-            # Last, so that no name can shift or reorder what the first peer says of a member.
+            # Last, so that no name can shift or reorder what the bootstrap peer says of a member.
             rows = [(*row, name or "-") for row, name in zip(rows, names, strict=True)]
             _print_table((*columns, "calls itself"), rows)
         else:
@@ -172,16 +172,16 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     if listing["members"] and uncredited:
         notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
     if refused := listing["strangers_requests_refused"]:
-        notes.append(f"the first peer has refused {plural(refused, 'request')} of strangers")
+        notes.append(f"the bootstrap peer has refused {plural(refused, 'request')} of strangers")
     if not listing["members_only"]:
         notes.append("this run is open to anybody who knows an address")
     if not listing["is_first_peer_running"]:
         at = listing["written_at"]
         since = f"; this is what it knew {UNITS['ago'](max(1, now - at))}" if at else ""
         why = "is not running" if listing["has_first_peer_left"] else "was killed, or cannot write"
-        notes.append(f"the first peer {why}{since}")
+        notes.append(f"the bootstrap peer {why}{since}")
     elif not listing["follows_merges"]:
-        notes.append("the first peer does not follow the merges; a member's page lists who trains")
+        notes.append("the bootstrap peer does not follow the merges; see a member's page instead")
     return notes
 
 

@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
     if known.relays and staying.isdisjoint(known.relays):
         print(LAST_RELAY)
     if body.kept and not is_current(known):
-        print("whoever joined by it while the first peer was down needs a new invite")
+        print("whoever joined by it while the bootstrap peer was down needs a new invite")
     owned.spread(order)
     return 0
 
@@ -82,7 +82,7 @@ def _find(
         return {invite.grant.invite}
     is_id = len(text) >= ID_CHARS
     if is_id and known.peer.endswith(text):
-        raise UserError(f"{text} is the run's first peer, which cannot be revoked")
+        raise UserError(f"{text} is the run's bootstrap peer, which cannot be revoked")
     named = {each.key for each in invites if text and each.name.casefold() == text.casefold()}
     keys = {each.key for each in invites} | {m.invite for m in known.members if m.invite}
     found: list[MemberEntry | set[str]] = [named] if named else []

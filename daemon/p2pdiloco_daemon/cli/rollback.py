@@ -30,7 +30,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "rollback",
         help="owner: take the run back to an earlier state",
-        description="Takes the run back to a state that its first peer has kept. Every member "
+        description="Takes the run back to a state that its bootstrap peer has kept. Every member "
         "drops what was learnt since, also one that returns later. Without --best or --to, it "
         "lists the kept states and changes nothing.",
     )
@@ -72,15 +72,15 @@ def _version(text: str) -> int:
 def _ask_to_save(owned: OwnedRun) -> None:
     request = SaveRequest(owned.files.directory)
     if request.is_possible:
-        print("asking the first peer to save its best state ...", file=sys.stderr)
+        print("asking the bootstrap peer to save its best state ...", file=sys.stderr)
         if not request.ask():
             print("warning: it has not answered, and may hold a better one", file=sys.stderr)
 
 
 def _none_kept(owned: OwnedRun) -> str:
     return (
-        f"the first peer of the run {owned.spec.name} has kept no state yet; it does so while it "
-        "follows the merges, if its disk has room for four copies of the model"
+        f"the bootstrap peer of the run {owned.spec.name} has kept no state yet; it does so while "
+        "it follows the merges, if its disk has room for four copies of the model"
     )
 
 
@@ -101,7 +101,7 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     owner, known = owned.owner, owned.members()
     if not (is_in_use(owned.files.directory) and known.versions):
         raise UserError(
-            "the first peer is not running or does not follow the merges, and only it can give "
+            "the bootstrap peer is not running or does not follow the merges, and only it can give "
             "the members that state; start `p2pdiloco bootstrap` again, and repeat this command"
         )
     try:
@@ -129,7 +129,7 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     if kept.before_order and not log.has_finish:
         print("amendments are not taken back: the run goes on with the newest rates and end")
     owned.spread(order)
-    print("keep the first peer running until the members have fetched that state")
+    print("keep the bootstrap peer running until the members have fetched that state")
 
 
 def _scale(owned: OwnedRun) -> Scale:

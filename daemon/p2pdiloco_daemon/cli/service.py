@@ -41,20 +41,20 @@ _MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "service",
-        help="start this machine's node, first peer or relay at login",
-        description="Runs a node that has joined a run, a first peer or a relay in the background: "
-        "as a systemd user unit on Linux, and as a launchd agent on macOS. It needs no root.",
+        help="start this machine's node, bootstrap peer or relay at login",
+        description="Runs a node that has joined a run, a bootstrap peer or a relay in the "
+        "background: as a systemd user unit on Linux, a launchd agent on macOS. It needs no root.",
     )
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     installing = actions.add_parser(
         "install",
         help="start the node now, at each login and after a crash",
         description="Starts the node now, at each login and after a crash, until it leaves or its "
-        "run is finished. A first peer or a relay must have run once, and keeps the options of "
+        "run is finished. A bootstrap peer or a relay must have run once, and keeps the options of "
         "that start. Each user has one service of each kind, which this replaces.",
     )
     which = installing.add_mutually_exclusive_group()
-    which.add_argument("--dir", type=Path, help="directory of the node, first peer or relay")
+    which.add_argument("--dir", type=Path, help="directory of the node, bootstrap peer or relay")
     add_run_choice(which)
     installing.add_argument(
         "options",
@@ -173,7 +173,7 @@ def _default_directory(role: Role | None, wanted: str | None) -> Path:
     if role != RELAY:
         return take_directory(wanted, Need.FIRST_PEER if role == FIRST_PEER else Need.NODE)
     if wanted is not None:
-        raise UserError("--run chooses a node or a first peer; name a relay's directory with --dir")
+        raise UserError("--run chooses a node or a bootstrap peer; for a relay, give --dir")
     return relay_directory()
 
 
@@ -196,7 +196,7 @@ def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ..
 def _start_once(role: Role, directory: Path) -> str:
     what, command = {
         NODE: ("no node has joined a run", "join INVITE"),
-        FIRST_PEER: ("no first peer has saved its options", "bootstrap FILE"),
+        FIRST_PEER: ("no bootstrap peer has saved its options", "bootstrap FILE"),
         RELAY: ("no relay has run", "relay"),
     }[role]
     where = shlex.quote(str(directory))

@@ -1,4 +1,4 @@
-"""`p2pdiloco status`: prints the state of this machine's node and first peer."""
+"""`p2pdiloco status`: prints the state of this machine's node and bootstrap peer."""
 
 import argparse
 import json
@@ -32,7 +32,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "status",
         help="show what the node on this machine is doing",
-        description="Asks the run's node and first peer on this machine what they are doing, and "
+        description="Asks the run's node and bootstrap peer on this machine what they do, and "
         "prints what their status pages show. If neither answers, it tells from their directories "
         "how far the run is, and exits with 2 unless it is finished.",
     )
@@ -54,11 +54,11 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(main | {"first_peer": first_peer} if status and first_peer else main))
     elif status and first_peer:
-        print(*summary(status), "", "The first peer:", *summary(first_peer), sep="\n")
+        print(*summary(status), "", "The bootstrap peer:", *summary(first_peer), sep="\n")
     else:
         print(*summary(main), sep="\n")
     if node and not status:
-        print(f"this is the first peer's status; {node} does not answer", file=sys.stderr)
+        print(f"this is the bootstrap peer's status; {node} does not answer", file=sys.stderr)
     return 0
 
 
@@ -79,7 +79,7 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
 
 
 def _first_peer_status(local: LocalRun) -> JsonObject | None:
-    """Returns None unless the run's first peer runs here, and its page answers."""
+    """Returns None unless the run's bootstrap peer runs here, and its page answers."""
     if not ((peer := local.peer(Need.FIRST_PEER)) and peer.is_running):
         return None
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):

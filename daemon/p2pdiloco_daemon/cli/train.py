@@ -93,7 +93,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="after the export, keep the status page up and serve late members until Ctrl-C",
     )
     add_draft_options(parser.add_argument_group("the run"), adapter="lora, with --model")
-    bootstrap.add_peer_options(parser.add_argument_group("the first peer"))
+    bootstrap.add_peer_options(parser.add_argument_group("the bootstrap peer"))
     _add_node_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run, typed=frozenset(), no_follow=False, outlast=False)

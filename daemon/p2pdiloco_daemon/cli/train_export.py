@@ -1,4 +1,4 @@
-"""Exports the model at the end of `p2pdiloco train`, once, while the first peer's page is up."""
+"""Exports the model at the end of `train`, once, while the bootstrap peer's page is up."""
 
 import asyncio
 import os
@@ -48,7 +48,7 @@ class _Model:
 
 @dataclass(slots=True, kw_only=True)
 class FinalExport:
-    """The export of the run in `file`, whose first peer has `directory`."""
+    """The export of the run in `file`, whose bootstrap peer has `directory`."""
 
     file: Path
     directory: Path

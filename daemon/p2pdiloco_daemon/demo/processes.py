@@ -1,4 +1,4 @@
-"""Starts the demo's first peer and nodes as commands, forked where possible.
+"""Starts the demo's bootstrap peer and nodes as commands, forked where possible.
 
 Each runs in its own session, so that Ctrl-C reaches only the supervisor. Each holds the read end of
 the supervisor's pipe, and shuts down cleanly when that closes, even after a `kill -9`.
@@ -77,7 +77,7 @@ HERE = Home()
 async def bootstrap_peer(
     spec_file: Path, directory: Path, log: Path, home: Home = HERE
 ) -> AsyncIterator[str]:
-    """Runs the first peer, and yields its invite. The demo evaluates the model itself."""
+    """Runs the bootstrap peer, and yields its invite. The demo evaluates the model itself."""
     where = ["--dir", str(directory), "--listen", home.listen, "--port", "0"]
     arguments = ["bootstrap", str(spec_file), *where, "--status-port", "0", "--no-evaluate"]
     ours, theirs = socket.socketpair()

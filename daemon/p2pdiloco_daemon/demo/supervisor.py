@@ -129,7 +129,7 @@ async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodePr
     """The nodes, started at once with an invite each, and all ended afterwards."""
     nodes: list[NodeProcess] = []
     signed = await asyncio.to_thread(read_signed_spec, options.directory / "bootstrap")
-    assert signed, "the first peer has started"
+    assert signed, "the bootstrap peer has started"
     files, digest = OwnerFiles(options.directory / "bootstrap", signed), signed.spec.code_digest
     consent = ("--allow-code", digest) if digest else ()  # the user is the run's owner
     try:

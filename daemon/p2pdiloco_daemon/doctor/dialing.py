@@ -1,4 +1,4 @@
-"""Resolves and dials each address of a run's first peers, without libp2p."""
+"""Resolves and dials each address of a run's bootstrap peers, without libp2p."""
 
 import re
 import socket

@@ -1,4 +1,4 @@
-"""Checks first peer, clock, reach and upload, by a visit or a node's status."""
+"""Checks bootstrap peer, clock, reach and upload, by a visit or a node's status."""
 
 import re
 
@@ -65,7 +65,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
     if best.stage is Stage.LOOKUP:
         return "check this machine's connection, and ask the owner whether the name is still right"
     if best.stage is Stage.HANDSHAKE:
-        return "another program has that port, or the first peer hangs: tell the owner"
+        return "another program has that port, or the bootstrap peer hangs: tell the owner"
     is_refused = any("refused" in (each.failure or "") for each in attempts)
     restart = "ask the owner to start `p2pdiloco bootstrap` again"
     is_here = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)

@@ -84,8 +84,8 @@ def export_checkpoint(
     evaluates: bool = True,
     tell: Callable[[str], None] = lambda _: None,
 ) -> Exported:
-    """Writes the model of a node or first peer to `directory`: its average of recent models if it
-    keeps one, or else the `newest` anchors; or the first peer's `best`. The node may be running.
+    """Writes the model of a node or bootstrap peer to `directory`: its average of recent models, if
+    any, or else the `newest` anchors; or the bootstrap peer's `best`. The node may be running.
     With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
     It `evaluates` the model last, so that the export outlasts whatever that ends in.
 
@@ -295,7 +295,7 @@ def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentSt
 
 
 def credited_members(directory: Path) -> tuple[str, ...] | None:
-    """Returns the members with merged work who joined with --credit. None except at the first
+    """Returns the members with merged work who joined with --credit. None except at the bootstrap
     peer."""
     if (book := read_members(directory)) is None:
         return None
@@ -327,14 +327,12 @@ def _why_unscored(task: Task) -> str | None:
     spec = task.spec
     assert spec.genesis
     if spec.traits.rolls_out:
-        return "not measured; `export --best` has the first peer's"
+        return "not measured; `export --best` has the bootstrap peer's"
     if not spec.shares_data:
         return "none, since the run has no held-out data that its members share"
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
-        return (
-            "not measured, since it takes long at this size; `export --best` has the first peer's"
-        )
+        return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
     if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
     return None
@@ -351,7 +349,7 @@ def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path) -> str:
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
-    """Scores the model as the first peer does."""
+    """Scores the model as the bootstrap peer does."""
     try:
         model = load_to_score(task, room_to_score(task.spec))
         set_weights(model, task.spec, anchors)

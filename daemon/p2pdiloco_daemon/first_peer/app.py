@@ -1,4 +1,4 @@
-"""The composition root of the first peer.
+"""The composition root of the bootstrap peer.
 
     network -> page and observer, if it follows the merges -> peer API -> members file -> invite
 
@@ -40,11 +40,11 @@ from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
 Companion = Callable[[FirstPeer, Observer | None], Coroutine[None, None, None]]
-"""Work that runs beside a first peer once it serves. The peer stops when that returns."""
+"""Work that runs beside a bootstrap peer once it serves. The peer stops when that returns."""
 
 
 async def run_first_peer(options: FirstPeerOptions, companion: Companion | None = None) -> None:
-    """Runs the first peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
+    """Runs the bootstrap peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
     with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
         await run_until(stop, _serve(options, stop, companion))
 

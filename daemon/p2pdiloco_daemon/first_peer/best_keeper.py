@@ -1,4 +1,4 @@
-"""Keeps the best model of a running first peer on disk, within the write budget."""
+"""Keeps the best model of a running bootstrap peer on disk, within the write budget."""
 
 import logging
 from collections.abc import Sequence

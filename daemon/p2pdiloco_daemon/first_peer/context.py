@@ -1,4 +1,4 @@
-"""The options and the common parts of a first peer."""
+"""The options and the common parts of a bootstrap peer."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -62,7 +62,7 @@ class FirstPeerOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FirstPeer(PeerContext):
-    """The parts that a first peer has whether or not it follows the merges."""
+    """The parts that a bootstrap peer has whether or not it follows the merges."""
 
     options: FirstPeerOptions
     registry: MemberRegistry

@@ -1,4 +1,4 @@
-"""The first peer's files, beside those of any node.
+"""The bootstrap peer's files, beside those of any node.
 
 DIR/first-peer/members.json   the run and its members, for the owner's commands
 DIR/first-peer/owner.json     the invites that were made, and where the owner's key is
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 
 class Outage:
-    """A block whose disk errors are logged once in a row, so that the first peer serves on."""
+    """A block whose disk errors are logged once in a row, so that the bootstrap peer serves on."""
 
     def __init__(self, what: str) -> None:
         self._what, self._is_failing = what, False

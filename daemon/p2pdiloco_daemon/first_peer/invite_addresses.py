@@ -17,7 +17,7 @@ STEADY_S = 15.0
 
 
 class InviteAddresses:
-    """Tracks the addresses at which newcomers reach the first peer."""
+    """Tracks the addresses at which newcomers reach the bootstrap peer."""
 
     def __init__(self, peer: FirstPeer) -> None:
         self._peer = peer

@@ -1,4 +1,4 @@
-"""Keeps a script's first peer running until the last member has left.
+"""Keeps a script's bootstrap peer running until the last member has left.
 
 Otherwise what they learn after the owner's script has ended would never reach the owner.
 """

@@ -1,4 +1,4 @@
-"""The file in which the first peer tells owner commands about the members.
+"""The file in which the bootstrap peer tells owner commands about the members.
 
 Times are in seconds since 1970. Tokens are averaged over the fragments, so each counts once.
 """
@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 
 WRITE_PERIOD_S = 2.0
-"""A running first peer rewrites the file this often."""
+"""A running bootstrap peer rewrites the file this often."""
 
 
 class MemberEntry(BaseModel, frozen=True):
@@ -22,18 +22,18 @@ class MemberEntry(BaseModel, frozen=True):
     wants_credit: bool = False
     """Whether its last heartbeat agreed that a model card lists that name."""
     invite: str | None = None
-    """The public key of its invite, if it has shown its certificate to the first peer."""
+    """The public key of its invite, if it has shown its certificate to the bootstrap peer."""
     invite_name: str = ""
     admitted_at: float | None = None
     last_seen: float | None = None
     is_alive: bool = False
     has_final_model: bool = False
-    """Whether its last heartbeat was ready to end with the first peer's model."""
+    """Whether its last heartbeat was ready to end with the bootstrap peer's model."""
     tokens_merged: int = 0
     contributions_refused: int = 0
     """The number of merge records that list it as refused."""
     requests_refused: int = 0
-    """The number of its requests that the first peer has turned away."""
+    """The number of its requests that the bootstrap peer has turned away."""
     accusation: str | None = None
     """Why the swarm takes it to be faulty."""
     num_orders: int = 0
@@ -48,11 +48,11 @@ class MemberEntry(BaseModel, frozen=True):
 class MembersFile(BaseModel, frozen=True):
     written_at: float = 0.0
     is_running: bool = False
-    """False in the last file before the first peer left."""
+    """False in the last file before the bootstrap peer left."""
     peer: str = ""
-    """The first peer's id."""
+    """The bootstrap peer's id."""
     addresses: tuple[str, ...] = ()
-    """The first peer's addresses, as an invite carries them."""
+    """The bootstrap peer's addresses, as an invite carries them."""
     member_addresses: tuple[str, ...] = ()
     """Addresses of members that were recently found, each with its peer id."""
     relays: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ class MembersFile(BaseModel, frozen=True):
     """Who can reach those addresses, unless anybody can."""
     page_url: str | None = None
     versions: tuple[int, ...] = ()
-    """The newest version of each fragment; empty if the first peer does not follow the merges."""
+    """The newest version of each fragment; empty unless the bootstrap peer follows the merges."""
     tokens_merged: int = 0
     tokens_per_s: float = 0.0
     """The sum of the speeds that the live members report."""

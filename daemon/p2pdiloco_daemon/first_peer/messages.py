@@ -1,4 +1,4 @@
-"""The first peer's messages to its owner, at the start and on changes."""
+"""The bootstrap peer's messages to its owner, at the start and on changes."""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Runs the first peer's node without a learner, and its scoring and retention."""
+"""Runs the bootstrap peer's node without a learner, and its scoring and retention."""
 
 import asyncio
 import logging
@@ -231,7 +231,7 @@ class Observer:
                     await asyncio.Event().wait()
 
     async def _tell_of_wait(self) -> None:
-        """Says for whom the end waits. The first peer logs no notes, and a live line is cut."""
+        """Says for whom the end waits. The bootstrap peer logs no notes, and a live line is cut."""
         ending, told = self.shell.node.ending, ""
         while True:
             await asyncio.sleep(POLL_S)

@@ -1,6 +1,6 @@
 """Delivers the owner's orders directly, where no observer gossips them.
 
-A first peer that does not follow the merges does so, and a command while the first peer is down.
+A bootstrap peer that does not follow the merges does so, and a command while that peer is down.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 def first_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate | None:
-    """Returns the first peer's admission gate, or None in an open run. Blocks."""
+    """Returns the bootstrap peer's admission gate, or None in an open run. Blocks."""
     if not files.signed.spec.security.members_only:
         return None
     identity = Identity.load_or_create(files.directory / PEER_KEY)
@@ -66,7 +66,7 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
 async def deliver_once(
     files: OwnerFiles, owner: Identity, log: OrderLog, addresses: Sequence[str]
 ) -> list[str]:
-    """Sends the orders under the first peer's id, and returns the members that took them. The
+    """Sends the orders under the bootstrap peer's id, and returns the members that took them. The
     caller has locked the directory."""
     options = HostOptions(
         identity_path=files.directory / PEER_KEY,

@@ -1,4 +1,4 @@
-"""Has the learner of the owner's node score for the first peer, whenever that node runs."""
+"""Has the learner of the owner's node score for the bootstrap peer, whenever that node runs."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ class Presence(Enum):
     ABSENT = None
     EXPECTED = "Scores wait for this machine's learner."
     READY = "This machine's learner scores between its steps."
-    FAILING = "This machine's learner does not respond, so the first peer scores by itself."
+    FAILING = "This machine's learner does not respond, so the bootstrap peer scores by itself."
 
 
 _PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}

@@ -1,4 +1,4 @@
-"""Runs the owner's own node beside the first peer, as a supervised `p2pdiloco join`."""
+"""Runs the owner's own node beside the bootstrap peer, as a supervised `p2pdiloco join`."""
 
 import asyncio
 import json
@@ -89,7 +89,7 @@ async def _exit_code(node: SupervisedCommand) -> int:
 
 
 async def _stop(node: SupervisedCommand) -> None:
-    """Stops the node while the first peer can still hear it leave. A second Ctrl-C kills it."""
+    """Stops the node while the bootstrap peer can still hear it leave. A second Ctrl-C kills it."""
     try:
         node.process.terminate()  # unlike the end of its pipe, this reaches one that is importing
         with suppress(TimeoutError):

@@ -21,7 +21,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import first_of
 
 FAREWELL_S = 20.0
-"""The longest wait for members to leave, since relayed ones need the first peer until then."""
+"""The longest wait for members to leave, since relayed ones need the bootstrap peer until then."""
 POLL_S = 0.2
 _STDIN = 0
 
@@ -30,12 +30,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OwnPart:
-    """A `Companion` of the first peer. `words` are the options of the node in `directory`."""
+    """A `Companion` of the bootstrap peer. `words` are the options of the node in `directory`."""
 
     directory: Path
     words: Sequence[str]
     export: Callable[[bool], Awaitable[None]]
-    """Takes whether it may score. Where the first peer could not, it might hang in the same way."""
+    """Takes whether it may score. Where the bootstrap peer could not, it might hang too."""
     stays: bool
     insists: bool
     """Whether the owner has said how to train here, so that a node that cannot is an error."""

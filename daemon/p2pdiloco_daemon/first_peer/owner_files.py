@@ -1,7 +1,7 @@
-"""The invites and orders that owner commands store with the first peer.
+"""The invites and orders that owner commands store with the bootstrap peer.
 
-The commands work beside a running first peer, which reads these files and never writes the orders.
-All calls block.
+The commands work beside a running bootstrap peer, which reads these files and never writes the
+orders. All calls block.
 """
 
 import fcntl
@@ -61,7 +61,7 @@ class OwnerFile(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class OwnerFiles:
-    """The files of the run `signed`, whose first peer has `directory`."""
+    """The files of the run `signed`, whose bootstrap peer has `directory`."""
 
     directory: Path
     signed: SignedSpec
@@ -77,7 +77,7 @@ class OwnerFiles:
             raise self._damaged(error) from error
 
     def orders(self) -> OrderLog:
-        """Returns the verified orders: those issued here, and those that the first peer has
+        """Returns the verified orders: those issued here, and those that the bootstrap peer has
         saved."""
         log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
         try:
@@ -132,15 +132,15 @@ class OwnerFiles:
                 with disk_access(path):
                     path.unlink()
                 key = Identity.load_or_create(path)
-            with logging_store_errors():  # a full disk must not keep the first peer from serving
+            with logging_store_errors():  # a full disk must not keep the peer from serving
                 self._record(key, name, expires_at)
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key)
 
     def invite_like(self, printed: str, name: str) -> str:
-        """Returns the invite of `name`, with the addresses and expiry of one that the first peer
-        has printed. It signs with the key where the first peer found it."""
+        """Returns the invite of `name`, with the addresses and expiry of one that the bootstrap
+        peer has printed. It signs with the key where the bootstrap peer found it."""
         key_path, like = self.read().key_path, read_invite(printed)
-        assert key_path, "the first peer has started"
+        assert key_path, "the bootstrap peer has started"
         owner = Identity.load_or_create(Path(key_path))
         return self.default_invite(owner, like.bootstraps, like.expires_at, name)
 
@@ -177,7 +177,7 @@ class OwnerFiles:
 
 
 def lock_after_commands(directory: Path) -> BinaryIO:
-    """Locks the directory, after waiting for a command that stands in for the first peer."""
+    """Locks the directory, after waiting for a command that stands in for the bootstrap peer."""
     path = directory / FOLDER / _LOCK
     with _flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)

@@ -1,4 +1,4 @@
-"""Decides which states the first peer keeps for a rollback.
+"""Decides which states the bootstrap peer keeps for a rollback.
 
 It keeps the one with the best score, one before each amendment, and others that lie further apart
 the older they are. A best one that the write budget does not allow waits in memory, one before an

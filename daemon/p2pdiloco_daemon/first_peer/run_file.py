@@ -1,4 +1,4 @@
-"""Finds what belongs to a run's file: the owner's key, and the first peer's directory."""
+"""Finds what belongs to a run's file: the owner's key, and the bootstrap peer's directory."""
 
 from pathlib import Path
 

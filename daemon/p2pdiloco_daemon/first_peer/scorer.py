@@ -12,7 +12,7 @@ Examine = Callable[[Sequence[Vector], ScoreOptions], Coroutine[None, None, Findi
 
 class Scorer:
     """Runs one score at a time, since there is memory for one. An urgent one preempts the others:
-    they can take minutes, and a check of lone work holds up the first peer's merges."""
+    they can take minutes, and a check of lone work holds up the bootstrap peer's merges."""
 
     def __init__(self, examine: Examine) -> None:
         self._examine = examine

@@ -1,4 +1,4 @@
-"""The first peer's stored scores, and what they tell the owner."""
+"""The bootstrap peer's stored scores, and what they tell the owner."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -97,7 +97,7 @@ SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findi
 
 
 def why_unscored(spec: RunSpec) -> str | None:
-    """Returns why no first peer can score this run's model, if that is so."""
+    """Returns why no bootstrap peer can score this run's model, if that is so."""
     if not (spec.traits.has_held_out or spec.traits.rolls_out):
         return spec.traits.why_unscored
     if spec.data.source == "own":
@@ -204,7 +204,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     quiet_libraries()
     torch.set_num_threads(request.threads)
     signed = read_signed_spec(request.directory)
-    assert signed, "the first peer is running"
+    assert signed, "the bootstrap peer is running"
     try:
         room = room_to_score(signed.spec)
     except NoRoom as error:

@@ -1,4 +1,4 @@
-"""Sums each member's tokens in the lineages that the first peer follows.
+"""Sums each member's tokens in the lineages that the bootstrap peer follows.
 
 Recent merges may still be undone by a fork or a rollback, so they are counted from the chain and
 never saved. Older ones are *settled* into totals, before the chain forgets them. The owner's

@@ -15,7 +15,7 @@ WINDOW_S, WINDOW_PERIODS = 60.0, 4
 """The ledger is judged over the longer of these, since a single round may fail."""
 
 CHECK_S, LINGER_MAX_S = 60.0, 600.0
-"""A script gives its last steps one such window, and the first peer time to check lone work."""
+"""A script gives its last steps one such window, and the bootstrap peer time to check lone work."""
 
 
 class ScriptAdvice:
@@ -46,7 +46,7 @@ class ScriptAdvice:
         return Linger(self._linger_s)
 
     def _is_passed_on(self) -> bool:
-        """Whether the first peer has the last merges. Without one, or in gossip, where it lags,
+        """Whether the bootstrap peer has the last merges. Without one, or in gossip, where it lags,
         another member will do."""
         node, versions = self._node, self._last_versions
         heard = [h for _, h in node.membership.recent_heartbeats(node.now)]

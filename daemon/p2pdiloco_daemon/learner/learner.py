@@ -59,7 +59,7 @@ STOP_ASKED_S = 3.5
 """The time allowed for the current step and the inner checkpoint, before SIGTERM."""
 
 FAILING_HANGS, FAILING_DEATHS = 2, 6
-"""A first peer does not wait for a learner that has failed so often since it last
+"""A bootstrap peer does not wait for a learner that has failed so often since it last
 scored. A few deaths are normal while it looks for a fit."""
 
 

@@ -1,4 +1,4 @@
-"""Lends a node's learner to a first peer on the same machine, which then loads no model.
+"""Lends a node's learner to a bootstrap peer on the same machine, which then loads no model.
 
 The socket is in the node's directory, and only its user can connect. A caller sends one `Request`.
 Weights come with it, as the descriptor of a file of float32 values.
@@ -27,7 +27,7 @@ READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
 """A `BUSY` learner is up, but its `score_budget` allows no score now."""
 BEAT_S = 0.5
 UNUSED_S = 600.0
-"""A finished node waits this long for the first peer's next request."""
+"""A finished node waits this long for the bootstrap peer's next request."""
 REQUEST_S = 5.0
 """The timeout for a caller's request, which it sends at once."""
 
@@ -47,7 +47,7 @@ class Lender:
         self._num_scoring = 0
 
     async def until_released(self) -> None:
-        """Waits until the first peer has hung up, or has long asked for nothing."""
+        """Waits until the bootstrap peer has hung up, or has long asked for nothing."""
         unused_s = 0.0
         while self.callers and unused_s < UNUSED_S:
             await asyncio.wait(self.callers, timeout=BEAT_S)

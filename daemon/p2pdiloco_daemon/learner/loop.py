@@ -39,8 +39,8 @@ EVALUATION_AGE_S = 120.0
 """With slow steps, an evaluation is due after this long, however few there were."""
 
 HEAD_START_S = 3.0
-"""If the budget allows only one score, the first peer has this long to ask for it, since the choice
-of the best model rests on its scores."""
+"""If the budget allows only one score, the bootstrap peer has this long to ask for it, since the
+choice of the best model rests on its scores."""
 
 
 class LearnerProcess:

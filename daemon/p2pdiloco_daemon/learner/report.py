@@ -20,7 +20,7 @@ STILL_S = 60.0
 STILL_STEPS = 20
 """A learner is stuck after both limits. The watchdog, which restarts it, has its own."""
 SHARES_KEPT = 32
-"""The newest results that are kept, for the first peer to fetch after one or several merges."""
+"""The newest results that are kept, for the bootstrap peer to fetch after one or several merges."""
 REWARD = "reward/training"
 
 

@@ -10,7 +10,7 @@ import math
 SCORE_SHARE = 0.04
 """The rest of 5 % is for a score that takes longer than expected, and for checks of lone work."""
 CHECK_SHARE = SCORE_SHARE / 2
-"""The first peer checks again and again while a member trains alone. Its curve gets the rest."""
+"""The bootstrap peer checks repeatedly while a member trains alone. Its curve gets the rest."""
 FORWARD_SHARE = 0.5
 """The cost of scoring a token over that of training on it. Without an adapter it is a third."""
 

@@ -266,7 +266,7 @@ def first_files(spec: RunSpec) -> set[RunFile]:
 
 
 def scorer_bytes(spec: RunSpec) -> int:
-    """The memory of the first peer's scorer: a learner without gradients and optimizer."""
+    """The memory of the bootstrap peer's scorer: a learner without gradients and optimizer."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
     spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER

@@ -1,8 +1,8 @@
 """Decides when a member that has lost all others stops training.
 
 Of two lineages only the heavier is kept, so what such a member trains is probably discarded. That
-does not hold for a member without partners, nor while a first peer or a relay on another machine
-answers: then it is the others who have gone.
+does not hold for a member without partners, nor while a bootstrap peer or a relay on another
+machine answers: then it is the others who have gone.
 """
 
 from collections.abc import Collection, Iterable
@@ -11,7 +11,7 @@ from enum import Enum, auto
 from p2pdiloco.protocol.ids import PeerId
 
 PATIENCE_S = 600.0
-"""Outlasts the restart of a router or a first peer, and is little to lose of a night."""
+"""Outlasts the restart of a router or a bootstrap peer, and is little to lose of a night."""
 NOTICE_S = 15.0
 """A shorter outage, such as a restart of p2pd or the first dials of a node, is not announced."""
 

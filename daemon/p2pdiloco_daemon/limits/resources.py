@@ -132,7 +132,7 @@ def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
 
 
 def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
-    """Checks a first peer by a member's estimates, which are upper bounds for it. Blocks."""
+    """Checks a bootstrap peer by a member's estimates, which are upper bounds for it. Blocks."""
     _require_host_memory(daemon_bytes(spec), free_host_bytes())
     _require_disk(spec, directory)
 

@@ -287,7 +287,7 @@ def _background_tasks(
 async def _until_finished(context: NodeContext, run: RunContext, learner: Learner) -> None:
     async def stop_when_free() -> None:
         if context.lender and context.lender.callers:
-            run.shell.tell("this node stays until it has scored the final model for the first peer")
+            run.shell.tell("this node stays to evaluate the final model for the bootstrap peer")
             await context.lender.until_released()
         context.stop.set()
 

@@ -1,4 +1,4 @@
-"""Assembles store, core and shell, for a member and for the first peer."""
+"""Assembles store, core and shell, for a member and for the bootstrap peer."""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
@@ -53,7 +53,7 @@ GOODBYE_S = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerContext:
-    """The parts that a member and the first peer both have before their core exists."""
+    """The parts that a member and the bootstrap peer both have before their core exists."""
 
     node_dir: NodeDirectory
     identity: Identity

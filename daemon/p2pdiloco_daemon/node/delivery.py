@@ -1,4 +1,4 @@
-"""A finished node without a learner, which serves the final model until the first peer has it."""
+"""A finished node without a learner. It serves the final model until the bootstrap peer has it."""
 
 import asyncio
 import logging
@@ -23,7 +23,7 @@ from p2pdiloco_daemon.system.waiting import first_of
 
 SERVING = (
     "the run is finished, but its owner may lack the final model; this node serves it, without "
-    "training, until the owner's first peer has it or {}"
+    "training, until the owner's bootstrap peer has it or {}"
 )
 
 logger = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ VERSIONS_BEHIND_MAX = 2
 
 
 class OwnerView(Protocol):
-    """The facts about a run that only its first peer has."""
+    """The facts about a run that only its bootstrap peer has."""
 
     own: OwnTraining
 
@@ -59,9 +59,9 @@ class Reporter:
     """Monotonic seconds."""
     export_command: str
     learner: LearnerReport | None = None
-    """None on the first peer."""
+    """None on the bootstrap peer."""
     owner_view: OwnerView | None = None
-    """Only on the first peer."""
+    """Only on the bootstrap peer."""
     rollouts: RolloutReport | None = None
     dispatched: Callable[[], view.Dispatching] | None = None
     """Only in an rl run."""
@@ -404,7 +404,7 @@ class Reporter:
         return [me, *others] if self.learner else others
 
     def _observes(self, member: Member) -> bool:
-        """Returns whether the member is an observer, as a first peer is until it has spoken."""
+        """Returns whether the member is an observer, as a bootstrap peer is until it has spoken."""
         if member.heartbeat:
             return member.heartbeat.is_observer
         return member.peer in self.node.state.config.genesis_donors

@@ -68,7 +68,7 @@ GGUF_TRIAL = ChildFunction("p2pdiloco_daemon.preflight.gguf_trial", Path, NoneTy
 
 
 def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
-    """Raises UserError if `export --gguf` would fail for the run of this first peer."""
+    """Raises UserError if `export --gguf` would fail for the run of this bootstrap peer."""
     timeouts = Timeouts(total_s=2 * START_S)
     with interruptible():
         facts = asyncio.run(call_in_child(GGUF_TRIAL, directory, timeouts, forkserver=forkserver))

@@ -21,7 +21,7 @@ UPLINKS_MBIT = (5, 20, 100)
 MEMBERS = 4
 """Merge times assume this many members: one upload to the synchronizer, and three from it."""
 RELAY_MBIT = 20
-"""The uplink of a relay in a home. Its members get a part each, and a first peer keeps one."""
+"""The uplink of a relay in a home. Its members get a part each, and a bootstrap peer keeps one."""
 ROUND_TRIPS_S = 0.2
 """The assumed duration of an adaptive round without its uploads."""
 

@@ -1,6 +1,6 @@
 """Finds room for a model on this machine, and loads a run's base there as it is stored.
 
-This serves all who use a model briefly: `check`, the first peer's scorer, `export` and `sample`.
+It serves all that use a model briefly: `check`, the bootstrap peer's scorer, `export` and `sample`.
 """
 
 from collections.abc import Callable, Sequence

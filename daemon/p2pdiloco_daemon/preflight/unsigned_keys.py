@@ -1,4 +1,4 @@
-"""Keeps `data.eval_paths` in the first peer's directory, so that a later change is noticed.
+"""Keeps `data.eval_paths` in the bootstrap peer's directory, so that a later change is noticed.
 
 The key is not signed, which lets members of earlier releases join.
 """

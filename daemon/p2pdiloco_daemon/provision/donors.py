@@ -44,7 +44,7 @@ class Donors:
         self._now = asyncio.get_running_loop().time
 
     async def of(self, file: RunFile, *, patient: bool = False) -> list[str]:
-        """Members that have it, then first peers that do, then peers that are slow to answer.
+        """Members that have it, then bootstrap peers that do, then peers that are slow to answer.
 
         A `patient` call waits for every answer instead, and returns only peers that have it.
         """
@@ -56,7 +56,7 @@ class Donors:
         return holders + slow if holders and not patient else holders
 
     async def known(self) -> list[str]:
-        """Returns the first peers, then a sample of the members."""
+        """Returns the bootstrap peers, then a sample of the members."""
         await self._renew_sample()
         return sorted(self._sample, key=lambda peer: peer not in self.first_peers)
 

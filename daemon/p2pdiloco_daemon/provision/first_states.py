@@ -2,7 +2,7 @@
 
 The node's first catch-up takes it for its snapshot, and replays all merges. That pays only while
 they are smaller than a state and peers still have them: at the start of a run, when most members
-come and the first peer is the only donor.
+come and the bootstrap peer is the only donor.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_i
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 PEERS_ASKED_MAX = 4
-"""The first peer has the longest log, and members tell of a run that it does not follow."""
+"""The bootstrap peer has the longest log, and members tell of a run that it does not follow."""
 
 BUILD_S = 1800.0
 """Enough to read 8 B parameters from a hard disk, and write them again."""

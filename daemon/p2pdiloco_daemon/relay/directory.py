@@ -32,20 +32,20 @@ from p2pdiloco_daemon.storage.ownership import RELAY_FILE, is_ours, require_abse
 class RelaySettings(BaseModel, frozen=True):
     listen: str = "0.0.0.0"
     port: int = Field(default=8601, ge=0, lt=1 << 16)
-    """One above a first peer's, so that a machine can run both."""
+    """One above a bootstrap peer's, so that a machine can run both."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
     upnp: bool = True
 
 
 def lock_relay_directory(directory: Path) -> BinaryIO:
-    """As `lock_directory`, but refuses that of a node or a first peer, whose key is its own."""
+    """As `lock_directory`, but refuses that of a node or a bootstrap peer, whose key is its own."""
     if not is_ours(directory):
         require_absent(directory, [RELAY_FILE, f"{RELAY_FILE}.tmp"])
     elif not (directory / RELAY_FILE).exists() and any(
         (directory / name).exists() for name in (JOIN_FILE, SPEC_FILE)
     ):
-        raise UserError(f"{directory} belongs to a node or a first peer; choose another --dir")
+        raise UserError(f"{directory} belongs to a node or a bootstrap peer; choose another --dir")
     return lock_directory(directory)
 
 

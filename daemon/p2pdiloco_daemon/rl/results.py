@@ -1,4 +1,4 @@
-"""Serves and fetches what a member has learnt from lately, for the first peer's page.
+"""Serves and fetches what a member has learnt from lately, for the bootstrap peer's page.
 
     GET /v1/results/{step}/{count}   JSON: its shares from that step on, and so many episodes
 

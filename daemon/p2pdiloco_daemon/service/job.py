@@ -16,7 +16,7 @@ MARKER = "Written by `p2pdiloco service install`, which replaces it without aski
 
 NICE = 10
 """The person's own programs get about nine tenths of a core for which they and a node
-compete. A first peer or a relay keeps the usual priority, since others wait for it."""
+compete. A bootstrap peer or a relay keeps the usual priority, since others wait for it."""
 
 STOP_TIMEOUT_S = 60
 """A node leaves within ten seconds, but it runs at a low priority and saves its state first."""
@@ -40,10 +40,8 @@ class Role:
     """As in flags and file names."""
     command: str
     """The `p2pdiloco` command that runs it."""
-
-    @property
-    def noun(self) -> str:
-        return self.name.replace("-", " ")
+    noun: str
+    """As in messages."""
 
     @property
     def flag(self) -> str:
@@ -52,9 +50,9 @@ class Role:
 
 
 NODE, FIRST_PEER, RELAY = ROLES = (
-    Role("node", "join"),
-    Role("first-peer", "bootstrap"),
-    Role("relay", "relay"),
+    Role("node", "join", "node"),
+    Role("first-peer", "bootstrap", "bootstrap peer"),
+    Role("relay", "relay", "relay"),
 )
 
 

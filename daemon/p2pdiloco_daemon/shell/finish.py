@@ -1,4 +1,4 @@
-"""Saves the final model of a finished run, serves it to the first peer, and leaves."""
+"""Saves the final model of a finished run, serves it to the bootstrap peer, and leaves."""
 
 import asyncio
 import logging
@@ -22,7 +22,7 @@ RETRY_S = 5.0
 LAST_POLL_S = 2.0
 """The delay before leaving, in which an open status page can show the end."""
 ASK_S = 5.0
-"""The period and the timeout of asking the first peer whether it follows the merges."""
+"""The period and the timeout of asking the bootstrap peer whether it follows the merges."""
 
 logger = logging.getLogger(__name__)
 
@@ -59,8 +59,8 @@ async def leave_when_finished(
 
 
 async def deliver(shell: NodeShell) -> None:
-    """Waits while the core serves the final model, until the first peer has it or keeps no model,
-    or the run resumes."""
+    """Waits while the core serves the final model, until the bootstrap peer has it or keeps no
+    model, or the run resumes."""
     state = shell.node.state
     while True:
         await asyncio.sleep(ASK_S)
@@ -69,7 +69,7 @@ async def deliver(shell: NodeShell) -> None:
     if state.is_ending:
         await final_model_saved(shell)
         has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
-        shell.tell(f"the owner's first peer {has}")
+        shell.tell(f"the owner's bootstrap peer {has}")
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
 
 
@@ -99,14 +99,14 @@ async def final_model_saved(shell: NodeShell) -> None:
 
 
 async def _is_undelivered(shell: NodeShell) -> bool:
-    """Whether the first peer lacks the final model and is not known to refuse it."""
+    """Whether the bootstrap peer lacks the final model and is not known to refuse it."""
     state = shell.node.state
     if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
         return False  # a run without orders has no observer
     try:
         async with asyncio.timeout(ASK_S):
             await shell.exchange.get(state.config.genesis_donors[0], "/v1/message", 0)
-    except Expected as error:  # only a first peer that follows the merges has that route
+    except Expected as error:  # only a bootstrap peer that follows the merges has that route
         return not (isinstance(error, Refused) and error.status == HTTPStatus.NOT_FOUND)
     return True
 
@@ -120,7 +120,7 @@ def _first_peer_has_it(shell: NodeShell) -> bool:
 
 def _owner_lacks_it(directory: Path) -> str:
     return (
-        "the owner's first peer was not seen to get the final model, so the owner may lack it; "
+        "the owner's bootstrap peer was not seen to get the final model, so the owner may lack it; "
         f"to serve it at any time: p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
     )
 

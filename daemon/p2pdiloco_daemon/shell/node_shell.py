@@ -68,7 +68,7 @@ class NodeShell:
         self.held_out_loss: HeldOutLoss = self._score_in_learner
         """A node without a learner replaces it."""
         self.check_interval_s: Callable[[], float] = lambda: 0.0
-        """The first peer replaces it; see `events.ModelScored.interval_s`."""
+        """The bootstrap peer replaces it; see `events.ModelScored.interval_s`."""
         self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""

@@ -29,7 +29,7 @@ SLOW_DISCOVERY_S = 240.0
 LEARNER_ROLE = "learner"
 OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
-"""Members whose addresses are kept: a restart finds the swarm when no first peer is left."""
+"""Members whose addresses are kept: a restart finds the swarm when no bootstrap peer is left."""
 
 logger = logging.getLogger(__name__)
 

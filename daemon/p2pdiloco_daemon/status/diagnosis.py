@@ -57,10 +57,10 @@ class Facts:
     num_fragments_held: int = 0
     num_fragments: int = 0
     activity: str = ""
-    """The strategy's sentence for a node among others, or the first peer's."""
+    """The strategy's sentence for a node among others, or the bootstrap peer's."""
     activity_alone: str = ""
     trains_beside: bool = False
-    """Whether this first peer's command has a node that is training."""
+    """Whether this bootstrap peer's command has a node that is training."""
     is_faulty: bool = False
     why_work_is_refused: str = ""
     going_back_to: int | None = None
@@ -82,7 +82,7 @@ class Facts:
     network_problem: str | None = None
     refusal: str | None = None
     isolation_reason: str | None = None
-    """Why no first peer is connected."""
+    """Why no bootstrap peer is connected."""
     has_network: bool = True
     num_dependents: int = 0
     """The members that reach the others only through this peer."""
@@ -97,7 +97,7 @@ class Facts:
     is_step_overdue: bool = False
     """Whether an rl step takes much longer than those before it."""
     learning: Learning | None = None
-    """That of all members, which only the first peer has."""
+    """That of all members, which only the bootstrap peer has."""
     poor_gain: GainEstimate | None = None
     could_use_adapter: bool = False
 
@@ -267,7 +267,7 @@ def _unavailable(facts: Facts) -> Finding | None:
     """Reports an unavailable spec or file, unless a refusal or a full disk explains it."""
     if _connection(facts):
         return None
-    come_in = "Ask the owner to start the run's first peer, or join --via another member."
+    come_in = "Ask the owner to start the run's bootstrap peer, or join --via another member."
     if facts.no_spec:
         detail = _as_sentence(facts.isolation_reason or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
@@ -326,7 +326,7 @@ def _going_back(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.GOING_BACK,
         f"Going back to version {facts.going_back_to}, as the owner has ordered.",
-        "Nothing is merged here until that state has arrived, from the first peer or a member.",
+        "Nothing is merged here until that state has arrived, from the bootstrap peer or a member.",
     )
 
 
@@ -409,12 +409,12 @@ def _isolated(facts: Facts) -> Finding | None:
 def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
     """Returns the cause, as far as the node knows it, and what to do."""
     if (reason := facts.isolation_reason) is None:
-        return "", "The first peer answers, so the others have probably gone offline."
+        return "", "The bootstrap peer answers, so the others have probably gone offline."
     if not facts.has_network:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
     return (
         f"The peers through which it was connected do not answer. {_as_sentence(reason)}",
-        "Ask the owner whether the first peer runs, and check this machine's internet connection.",
+        "Ask the owner whether the bootstrap peer runs, and check your internet connection.",
     )
 
 

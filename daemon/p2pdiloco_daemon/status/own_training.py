@@ -1,4 +1,4 @@
-"""What the first peer of `train` shows of the node that trains beside it."""
+"""What the bootstrap peer of `train` shows of the node that trains beside it."""
 
 import math
 from typing import NamedTuple

@@ -55,7 +55,7 @@ async def show_progress(
     read_status: Callable[[], Status], own_loss: Callable[[], str] = lambda: ""
 ) -> None:
     """Keeps the line current on a terminal, and elsewhere logs it now and then. `own_loss` is that
-    of a node that trains beside a first peer."""
+    of a node that trains beside a bootstrap peer."""
     now, problems = asyncio.get_running_loop().time, ProblemLog()
     logged, logged_at, logged_activity = "", now(), None
     with live_line() as show:

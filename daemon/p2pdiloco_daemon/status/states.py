@@ -19,7 +19,7 @@ class NodeState(StrEnum):
     ERROR = "error"
     """The learner is dead or stuck."""
     FOLLOWING = "following"
-    """Applying and serving the merges without training, as the first peer does."""
+    """Applying and serving the merges without training, as the bootstrap peer does."""
     FINISHING = "finishing"
     FINISHED = "finished"
 

@@ -22,7 +22,7 @@ class FragmentSync(StrEnum):
 class Role(StrEnum):
     LEARNER = "learner"
     BOOTSTRAP = "bootstrap"
-    """Only earlier releases list the first peer, which trains nothing."""
+    """Only earlier releases list the bootstrap peer, which trains nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

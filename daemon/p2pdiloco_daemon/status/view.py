@@ -286,7 +286,7 @@ class Status:
     findings: Sequence[Finding] = ()
     """The parts of `sentence`, the foremost first, each with its cause and what to do."""
     control: Control | None = None
-    """None on the first peer."""
+    """None on the bootstrap peer."""
     directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()
@@ -299,7 +299,7 @@ class Status:
     defences: whole_run.Defences | None = None
     """None unless the run is robust."""
     overview: whole_run.Overview | None = None
-    """Only the first peer has one."""
+    """Only the bootstrap peer has one."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
@@ -313,9 +313,9 @@ class Status:
     experts: Experts | None = None
     """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
-    """(step of the swarm, mean reward of this node's share of it, or on the first peer of all)."""
+    """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
     recent_episodes: Sequence[Episode] = ()
-    """A sample from this node's worker, or on the first peer from a member's, newest first."""
+    """A sample from this node's worker, or on the bootstrap peer from a member's, newest first."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None

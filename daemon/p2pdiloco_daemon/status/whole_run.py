@@ -120,7 +120,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """The held-out loss of the merged model in nats per token, as the first peer measures it."""
+    """The held-out loss of the merged model in nats per token, measured by the bootstrap peer."""
 
     loss: Annotated[
         float | None,
@@ -220,7 +220,7 @@ class Account:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
-    """The section that the first peer shows in place of a learner."""
+    """The section that the bootstrap peer shows in place of a learner."""
 
     evaluation: Evaluation = field(default_factory=Evaluation)
     training_loss: Annotated[
@@ -233,7 +233,7 @@ class Overview:
             optional=True,
         ),
     ] = None
-    """That of the node which `train` runs beside the first peer."""
+    """That of the node which `train` runs beside the bootstrap peer."""
     training_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, its mean training loss since the point before)."""
     tokens_per_s: Annotated[

@@ -106,8 +106,8 @@ class Learner:
 
 @dataclass(kw_only=True)
 class Learning:
-    """Results of training on rollouts; present only in an rl run. On the first peer they are those
-    of all members."""
+    """Results of training on rollouts; present only in an rl run. On the bootstrap peer they are
+    those of all members."""
 
     step: int | None = None
     """The step of the last processed share."""
@@ -171,8 +171,8 @@ class Dispatching:
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """The text that this node generates for others; None for a node that generates none. The first
-    peer of `train` repeats that of its own node."""
+    """The text that this node generates for others; None for a node that generates none. The
+    bootstrap peer of `train` repeats that of its own node."""
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[

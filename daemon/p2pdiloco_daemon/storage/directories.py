@@ -1,4 +1,4 @@
-"""The default directories and port, and the notes of which nodes and first peers were started."""
+"""The default directories and port, and notes of which nodes and bootstrap peers were started."""
 
 import json
 import logging
@@ -23,7 +23,7 @@ OWNERS_MARKER = ".p2pdiloco-train"
 _LAST_NODE_FILE = "last-node.json"
 _LAST_FIRST_PEER_FILE = "last-first-peer"
 _FIRST_PEERS_FILE = "first-peers"
-"""The directories of the first peers before the last, each ended by a zero byte."""
+"""The directories of the bootstrap peers before the last, each ended by a zero byte."""
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ def last_node() -> Path:
 
 
 def remember_first_peer(directory: Path) -> None:
-    """Lets the commands find that directory, also once other first peers were started."""
+    """Lets the commands find that directory, also once other bootstrap peers were started."""
     try:
         data_directory().mkdir(parents=True, exist_ok=True)
         if (before := last_first_peer()) and before not in _earlier_first_peers():
@@ -142,7 +142,7 @@ def last_first_peer() -> Path | None:
 
 
 def known_directories() -> dict[Path, float]:
-    """Returns those of nodes and first peers, each with the time of its last start.
+    """Returns those of nodes and bootstrap peers, each with the time of its last start.
 
     A node that was started with --dir is not known.
     """

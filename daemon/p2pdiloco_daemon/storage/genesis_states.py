@@ -1,6 +1,6 @@
 """Version 0 of each fragment, packed as donors serve it.
 
-The first peer keeps these files. A member that has built them from the hub uses each once.
+The bootstrap peer keeps these files. A member that has built them from the hub uses each once.
 """
 
 import logging

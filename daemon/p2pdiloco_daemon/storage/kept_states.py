@@ -1,10 +1,10 @@
-"""The states that the first peer keeps for a rollback.
+"""The states that the bootstrap peer keeps for a rollback.
 
     FOLDER/VERSION/P.snapshot   a fragment's packed state, and the newest records that lead to it
     FOLDER/VERSION/state.json   its description
 
 The description is written last and removed first, so a state that has one is whole. All calls
-block. Any process may read; only the first peer writes.
+block. Any process may read; only the bootstrap peer writes.
 """
 
 import shutil

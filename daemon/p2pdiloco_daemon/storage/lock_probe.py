@@ -13,7 +13,7 @@ SPEC_FILE = "run.spec"
 OPTIONS_FILE = "join-options.json"
 PAGE_FILE = "node-page.json"
 UNDELIVERED_FILE = "fragments/undelivered"
-"""A file that exists until the first peer is seen to have the final model."""
+"""A file that exists until the bootstrap peer is seen to have the final model."""
 
 
 def is_in_use(directory: Path) -> bool:

@@ -89,7 +89,7 @@ class NodeStorage:
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
         self.kept: KeptStates | None = None
-        """Only the first peer has them."""
+        """Only the bootstrap peer has them."""
         self.store = store
         self._worker = worker
         self._num_computing = 0

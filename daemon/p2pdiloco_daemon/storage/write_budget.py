@@ -13,7 +13,7 @@ BYTES_PER_DAY = 50_000_000_000
 LINEAGE_SHARE = 0.6
 """For merges, snapshots and averages. Fragments divide it by size."""
 CHECKPOINT_SHARE = 0.25
-"""For a member's inner checkpoint, or the first peer's best model and kept states."""
+"""For a member's inner checkpoint, or the bootstrap peer's best model and kept states."""
 LEDGER_SHARE = 0.1
 """For the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 

@@ -43,7 +43,7 @@ SCORE_TRIES = 12
 LEARNER_S = 600.0
 """The same after this long without a learner at the run's end. Until then the check is put off."""
 OBSERVER_S, OBSERVER_DUTY = 30.0, 0.1
-"""The first peer's shortest interval between checks, and the most of its time that they take,
+"""The bootstrap peer's shortest interval between checks, and the most of its time that they take,
 unless a learner's budget decides that."""
 
 
@@ -162,7 +162,7 @@ class ModelCheck:
         return ""
 
     def _is_only_member(self, register: QuorumRegister, work: LoneWork) -> bool:
-        """Whether we are the first peer of a run with one invite, and so have nobody to protect."""
+        """Whether we are the bootstrap peer of a run with one invite, with nobody to protect."""
         node = self.node
         if not node.config.is_observer or register.index in self._trial.heads:
             return False
@@ -285,8 +285,8 @@ class ModelCheck:
             self._score_if_due()
 
     def _is_pointless(self, beats: bool) -> bool:
-        """Whether to abandon the trial: the first peer has sealed our model, the owner has ordered
-        a rollback, or the work of a trial that was put off is no longer on offer."""
+        """Whether to abandon the trial: the bootstrap peer has sealed our model, the owner has
+        ordered a rollback, or the work of a trial that was put off is no longer on offer."""
         node = self.node
         sealer = node.membership.members.get(node.end.sealed_by) if node.end.sealed_by else None
         if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
@@ -350,7 +350,7 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """How long the first peer follows before it scores; 0 once the makers have gone."""
+        """How long the bootstrap peer follows before it scores; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._makers)
         interval_s = max(OBSERVER_S, self._budgeted_s or self._score_s / OBSERVER_DUTY)
         return interval_s if is_growing else 0.0

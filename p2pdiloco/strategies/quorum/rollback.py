@@ -1,9 +1,9 @@
 """Decides when a lineage must give way to a lighter one.
 
 That is so if a member that is proven faulty made one of its newest merges, if a member that counts
-as faulty made most of it alone, if the first peer has sealed another, or if this node is convicted
-and alone on it. The fragment is then *reverted*: it takes no part in rounds, and loads the first
-sound lineage from its disk or a peer.
+as faulty made most of it alone, if the bootstrap peer has sealed another, or if this node is
+convicted and alone on it. The fragment is then *reverted*: it takes no part in rounds, and loads
+the first sound lineage from its disk or a peer.
 
 Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
 that window, the heavier lineage wins again, and the swarm does not stay split. What the
@@ -58,7 +58,7 @@ class Rollbacks:
                 self._check_abandoned(register, register.chain)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Reverts our lineages where they outweigh the model that the first peer has sealed."""
+        """Reverts our lineages where they outweigh the model that the bootstrap peer has sealed."""
         node = self.node
         if sender != node.end.sealed_by:
             return
@@ -136,7 +136,7 @@ def sound_part(
     A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
     merge of the same member would keep everybody from undoing the one that is proven false. It
     also stays once our own lineage has left it out of the window: the donor's may never grow, as a
-    first peer's does not.
+    bootstrap peer's does not.
     """
     chain, revert = register.chain, register.revert
     if (records := ordered_part(node, register.index, page.records)) is None:

@@ -21,7 +21,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 
 
 class Run(Owner):
-    """A run with a first peer, and a clock that tests move."""
+    """A run with a bootstrap peer, and a clock that tests move."""
 
     def __init__(self) -> None:
         self.now = 1.8e9

@@ -66,7 +66,7 @@ def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:
 def test_an_unfinished_model_is_told_with_its_share_and_what_to_do() -> None:
     first_peer = SavedRun.named("a").first_peer(4, members=(MemberEntry(peer="a", is_alive=True),))
     assert "not the final model of the run (40 %, 400 of 1,000 tokens merged)" in doubt(first_peer)
-    assert "start the first peer again" in doubt(first_peer)
+    assert "restart the bootstrap peer" in doubt(first_peer)
     with lock_directory(first_peer):
         assert "the run goes on" in doubt(first_peer)
     with lock_directory(first_peer := SavedRun.named("b").first_peer(4)):

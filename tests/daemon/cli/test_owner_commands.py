@@ -1,4 +1,4 @@
-"""The owner's commands on the directory of a first peer that is not running."""
+"""The owner's commands on the directory of a bootstrap peer that is not running."""
 
 import json
 import time
@@ -53,7 +53,7 @@ class Run:
         return said.err if code else said.out
 
     def admit(self, invite: str, name: str = "") -> str:
-        """Adds a member to what the first peer knows."""
+        """Adds a member to what the bootstrap peer knows."""
         known, grant = read_members(self.files.directory), read_invite(invite).grant
         assert known and grant
         entry = MemberEntry(peer=Identity.generate().peer_id, invite=grant.invite, name=name)
@@ -230,7 +230,7 @@ def test_a_senseless_amendment_is_not_signed(run: Run, arguments: tuple[str, ...
 
 
 def training(root: Path, capsys: pytest.CaptureFixture[str], **tables: object) -> Run:
-    """A run whose rates follow its end, as its running first peer describes it."""
+    """A run whose rates follow its end, as its running bootstrap peer describes it."""
     run = started(root, capsys, inner=InnerSpec(schedule="linear"), **tables)
     facts = {"is_running": True, "written_at": time.time() + 3600, "tokens_per_s": 2.0}
     write_members(run.files.directory, MembersFile(versions=(7,), tokens_merged=500, **facts))
@@ -268,7 +268,7 @@ def test_a_cool_down_needs_the_present_progress(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = started(tmp_path, capsys, inner=InnerSpec(schedule="linear"))
-    assert "first peer is not running" in run.say("finish", "--cool-down", code=2)
+    assert "bootstrap peer is not running" in run.say("finish", "--cool-down", code=2)
     assert "`finish --cool-down`" in run.say("finish")
 
 

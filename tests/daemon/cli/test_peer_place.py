@@ -1,4 +1,4 @@
-"""A first peer keeps its directory, port and options, and no other run gets in its way."""
+"""A bootstrap peer keeps its directory, port and options, and no other run gets in its way."""
 
 import re
 import socket

@@ -1,4 +1,4 @@
-"""The first peer says what it does, stays up although its p2pd ends, and leaves when asked."""
+"""The bootstrap peer says what it does, stays up although its p2pd ends, and leaves when asked."""
 
 import argparse
 import asyncio
@@ -83,7 +83,7 @@ async def running(options: FirstPeerOptions) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def visiting(directory: Path) -> AsyncIterator[tuple[Host, Exchange, str]]:
-    """Yields a host without an invite, its client, and the id of the first peer."""
+    """Yields a host without an invite, its client, and the id of the bootstrap peer."""
     run = read_members(directory)
     assert run
     options = HostOptions(

@@ -1,4 +1,4 @@
-"""The first peer scores sparingly, always scores the final model, and never loses the best."""
+"""The bootstrap peer scores sparingly, always scores the final model, and never loses the best."""
 
 import asyncio
 import errno

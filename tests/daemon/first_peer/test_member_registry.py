@@ -1,4 +1,4 @@
-"""The first peer tells its owner who comes and goes."""
+"""The bootstrap peer tells its owner who comes and goes."""
 
 from protocol_builders import B, C
 

@@ -1,4 +1,4 @@
-"""The first peer tells its owner the result, and then its command."""
+"""The bootstrap peer tells its owner the result, and then its command."""
 
 import asyncio
 from dataclasses import replace

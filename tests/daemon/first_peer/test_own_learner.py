@@ -1,4 +1,4 @@
-"""The owner's learner scores while its node runs, and the first peer's child only otherwise."""
+"""The owner's learner scores while its node runs, and the bootstrap peer's child only otherwise."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The first peer keeps its best state and spaced others, and `rollback` names only a whole one."""
+"""The bootstrap peer keeps its best state and spaced others; `rollback` names only a whole one."""
 
 import asyncio
 import time
@@ -47,7 +47,7 @@ GB = 10**9
 
 @dataclass
 class Run:
-    """A first peer whose model is one fragment."""
+    """A bootstrap peer whose model is one fragment."""
 
     files: OwnerFiles
     capsys: pytest.CaptureFixture[str]
@@ -284,7 +284,7 @@ def test_no_order_is_signed_for_a_state_that_members_could_not_get(run: Run) -> 
     path.write_bytes(path.read_bytes()[:-1] + b"!")
     assert "choose another" in run.say("--to", "1", code=2)
     run.running.close()
-    assert "first peer is not running" in run.say("--to", "2", code=2)
+    assert "bootstrap peer is not running" in run.say("--to", "2", code=2)
     assert not run.files.issued()
 
 

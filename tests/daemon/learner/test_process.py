@@ -658,5 +658,5 @@ def test_a_check_is_made_at_once_and_paid_for_by_later_scores(
     scene.close()
     assert [type(each) for each in heard[2:6]] == 2 * [StepsDone, messages.IncomingScored]
     allowed = [each.step for each in heard if isinstance(each, StepsDone) and each.may_score]
-    assert allowed == [73, 74], "three scores are 4 % of 742.5 s, and the first peer has a turn"
+    assert allowed == [73, 74], "three scores are 4 % of 742.5 s, and the bootstrap peer has a turn"
     assert [each.step for each in heard if isinstance(each, Evaluated)] == [74]

@@ -1,4 +1,4 @@
-"""What a member and the first peer say about the whole run."""
+"""What a member and the bootstrap peer say about the whole run."""
 
 import random
 from dataclasses import replace

@@ -72,7 +72,7 @@ def write(path: Path, content: bytes) -> Path:
 
 
 class Swarm:
-    """A joining node, and donors of which the one called "first" is the first peer."""
+    """A joining node, and donors of which the one called "first" is the bootstrap peer."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

@@ -1,4 +1,4 @@
-"""A member's results reach the first peer as they are, or not at all."""
+"""A member's results reach the bootstrap peer as they are, or not at all."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""A node's average of recent models, from the merges to what `export` and the first peer read."""
+"""A node's average of recent models, from merges to what `export` and the bootstrap peer read."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

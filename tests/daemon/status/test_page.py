@@ -70,7 +70,7 @@ class Served:
         self._run(self._page.aclose())
 
     def forward_to(self, worker: Worker) -> None:
-        """As the first peer of `train` does, to a node with this worker."""
+        """As the bootstrap peer of `train` does, to a node with this worker."""
         self._node_url = self._run(self._page.enter_async_context(node_page(worker)))
 
     async def _complete(self, request):

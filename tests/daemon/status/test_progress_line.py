@@ -1,4 +1,4 @@
-"""The line that a member and the first peer keep in their terminal or log."""
+"""The line that a member and the bootstrap peer keep in their terminal or log."""
 
 import asyncio
 import json

@@ -115,6 +115,6 @@ def test_a_node_is_examined_while_it_trains_is_paused_is_stopped_and_is_revoked(
     assert files == {path: path.stat().st_mtime_ns for path in node.directory.rglob("*")}
 
     assert main(["revoke", status["peer_id"], "--dir", str(boot.directory)]) == 0
-    wait_until("the order at the first peer", lambda: read_members(boot.directory).num_orders)
+    wait_until("the order at the bootstrap peer", lambda: read_members(boot.directory).num_orders)
     assert doctor(*where, code=1)["first peer"]["text"].endswith("a revoked member")
     assert [each.peer for each in read_members(boot.directory).members] == [status["peer_id"]]

@@ -1,4 +1,4 @@
-"""The command of the service's file, with a real node or first peer."""
+"""The command of the service's file, with a real node or bootstrap peer."""
 
 import os
 import signal

@@ -67,7 +67,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         assert status["run"]["id"] == before["run"]["id"]
         assert {each["invite_name"] for each in status["overview"]["accounts"]} == {"owner", "Anna"}
         weights = Path(status["directory"]) / "run-files/base/model.safetensors"
-        assert weights.stat().st_nlink == 2, "the owner's node shares the first peer's base"
+        assert weights.stat().st_nlink == 2, "the owner's node shares the bootstrap peer's base"
         old = answer_beyond(owner, 0)
         new = answer_beyond(owner, old["policy_versions"][0])
         assert new["logprobs"] != old["logprobs"], "the page's API follows the adapter"

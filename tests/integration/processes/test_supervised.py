@@ -54,7 +54,7 @@ def root(start: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def supervisor(start: str, root: Path) -> Iterator[psutil.Popen]:
-    """A process like the demo's, with a first peer."""
+    """A process like the demo's, with a bootstrap peer."""
     command = [sys.executable, "-c", SUPERVISOR, str(root), start]
     process = psutil.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
     try:

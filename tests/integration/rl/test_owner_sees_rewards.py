@@ -1,4 +1,4 @@
-"""The first peer of an rl run shows how it goes, and keeps the model with the best reward."""
+"""The bootstrap peer of an rl run shows how it goes, and keeps the model with the best reward."""
 
 import re
 from pathlib import Path

@@ -53,7 +53,7 @@ def finish_without_first_peer(
 
 
 def start_as_service(node: NodeProcess, stack: ExitStack) -> Daemon:
-    """It listens on a new port, so that the first peer cannot dial it, as behind NAT."""
+    """It listens on a new port, so that the bootstrap peer cannot dial it, as behind NAT."""
     node.log.unlink()
     where = ["--dir", str(node.directory), "--port", "0", "--listen", f"127.0.0.1:{free_port()}"]
     stack.callback((again := Daemon(node.directory, ["join", "--unless-ended", *where])).end)

@@ -139,7 +139,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         end_tokens = wait_until("a status", lambda: tokens_merged(steady)) + 5000
         assert main(["amend", "--dir", str(directory), "--end-tokens", str(end_tokens)]) == 0
         members = [finished(late), finished(steady)]
-        members.append(finished(join("killed")))  # from the first peer alone
+        members.append(finished(join("killed")))  # from the bootstrap peer alone
 
         loss = float(said(first, r"the final model \(held-out loss (\S+)\): p2pdiloco export .*"))
         with urllib.request.urlopen(f"{page}api/status") as answer:
@@ -207,7 +207,7 @@ def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down
         wait_until("more merges", lambda: tokens_merged(nodes[0]) > enough)
         average = exported(first.directory, tmp_path / "average")
         assert "it is the average of recent" in capsys.readouterr().out
-        # The first peer's count is seconds old, so a share of this short run may be over already.
+        # The bootstrap peer's count is seconds old, so a share of this short run may be over.
         assert main(["finish", "--cool-down", "50k", "--dir", str(first.directory)]) == 0
         assert "at the members' present speed" in capsys.readouterr().out
         final = [exported(finished(node), node.directory.with_suffix(".model")) for node in nodes]

@@ -1,4 +1,4 @@
-"""The owner's commands against real daemons, with the first peer up and then down."""
+"""The owner's commands against real daemons, with the bootstrap peer up and then down."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -60,7 +60,7 @@ def test_the_owner_admits_revokes_amends_and_finishes(swarm: Swarm, owner: Comma
     assert_shut_out(again, "this node's invite")
     assert not (again.directory / "run.spec").exists()
     cid = swarm.join("cid", "--via", address)
-    wait_until("a newcomer without the first peer", lambda: cid.sees(2))
+    wait_until("a newcomer without the bootstrap peer", lambda: cid.sees(2))
 
     assert "it reached 2 members" in owner("amend", "--outer-lr", "0.25")
     for node in (ann, cid):

@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 
 SCORED_S = 2 * PATIENCE_S
-"""The first peer scores once a minute."""
+"""The bootstrap peer scores once a minute."""
 
 
 def has_jumped(status: dict[str, list[dict[str, str]]]) -> bool:
@@ -55,7 +55,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         assert "the loss has jumped" in first.words()
         away.end()
         first.end()
-        assert "first peer is not running" in owner("rollback", "--best", code=2)
+        assert "bootstrap peer is not running" in owner("rollback", "--best", code=2)
 
         first = start_first_peer()
         first.until("the offer after a restart", has_jumped)

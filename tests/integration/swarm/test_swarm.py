@@ -1,4 +1,4 @@
-"""A swarm of real daemons loses its synchronizers, a learner, its first peer, and all at once.
+"""A swarm of real daemons loses its synchronizers, a learner, its bootstrap peer, and all at once.
 
 The tests share one swarm, which is made whole before each of them.
 """
@@ -38,7 +38,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 @pytest.fixture
 def swarm(shared: Swarm) -> Iterator[Swarm]:
-    """The first peer and three nodes that train together, whatever an earlier test has ended."""
+    """The bootstrap peer and three nodes that train together, whatever an earlier test ended."""
     if not shared.first.is_alive:
         shared.start_first()
     for name in NAMES:
@@ -233,7 +233,7 @@ def test_so_does_a_swarm_with_the_settings_of_an_earlier_release(tmp_path: Path,
 
 
 def kill_all_and_go_on(swarm: Swarm) -> None:
-    """Two nodes go on from their disks without the first peer, and the third follows later."""
+    """Two nodes go on from their disks without the bootstrap peer, and the third follows later."""
     kill_first_peer(swarm)
     killed = swarm.living()
     for node in killed:

@@ -1,4 +1,4 @@
-"""The first peer's child scores base and merged model, and has both answer held-out prompts."""
+"""The bootstrap peer's child scores base and merged model, and has both answer held-out prompts."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ LENGTH = 40
 
 
 class Run:
-    """A first peer's directory, and weights that differ from its first ones."""
+    """A bootstrap peer's directory, and weights that differ from its first ones."""
 
     def __init__(self, root: Path, task: str, preamble: str = "") -> None:
         rows = [{"question": f"{n}+1?", "answer": f"{preamble}It is {n + 1}."} for n in range(200)]

@@ -30,7 +30,7 @@ def evening(
 
 
 def trains_the_run(world: World, within_s: float) -> None:
-    """Checks all that the learners train, merged or not, until the first peer has the end."""
+    """Checks all that the learners train, merged or not, until the bootstrap peer has the end."""
     deadline = world.now + within_s
     while not world.node(GENESIS_DONOR).state.end.is_drained:
         assert world.now < deadline, "the run has not ended"

@@ -1,4 +1,4 @@
-"""A score leads to no further scores, and the first peer's checks keep to a learner's budget."""
+"""A score leads to no further scores, and the bootstrap peer keeps to a learner's budget."""
 
 from dataclasses import replace
 from itertools import pairwise

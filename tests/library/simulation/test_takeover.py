@@ -259,7 +259,7 @@ def witnessed(world: World, machine: Machine) -> set[str]:
 def split_pair(
     seed: int, losses: tuple[float, float], monkeypatch, misses_merge: bool = False
 ) -> tuple[World, list[Machine]]:
-    """Two members train apart, to these losses. The first is faster, and has any first peer."""
+    """Two members train apart, to these losses. The first is faster, and has any bootstrap peer."""
     world = new_members(seed)
     heavy, light = pair = list(world.machines.values())[:2]
     for machine, step_s in zip(pair, (0.5, 1.0), strict=True):
@@ -362,7 +362,7 @@ def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str)
     forger.begin()
     world.run(until=35.0)
     assert forger.is_followed
-    for machine in honest:  # the first peer still has the work on trial
+    for machine in honest:  # the bootstrap peer still has the work on trial
         adopted = digests(world, machine) - world.node(machine.name).state.trial.unchecked.keys()
         assert forger.forged.isdisjoint(adopted) == (invite != "valid")
 

@@ -55,7 +55,7 @@ class SavedProgress:
 
 
 def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
-    """Takes the end from the orders of the run's first peer too. Raises UserError for damage."""
+    """Takes the end from the bootstrap peer's orders too. Raises UserError for damage."""
     directory = peer.directory
     signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
     if signed is None:
@@ -81,7 +81,7 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
 
 
 def newest_peer(run: LocalRun) -> LocalPeer:
-    """Returns the peer with the newest model. Among equals it is the first peer, which has the
+    """Returns the peer with the newest model. Among equals it is the bootstrap peer, which has the
     longest average and knows whom to credit."""
     if len(run.peers) == 1:
         return run.peers[0]
@@ -108,7 +108,7 @@ def _advice(source: LocalPeer, is_at_end: bool) -> str:
         return "the run goes on, so export again once it is finished"
     if source.is_node:
         return "`p2pdiloco join` fetches what the others have learnt since, and goes on"
-    fetch = "keep the first peer running" if source.is_running else "start the first peer again"
+    fetch = "keep the bootstrap peer running" if source.is_running else "restart the bootstrap peer"
     doubt = "no member has confirmed it as the last. " if is_at_end else ""
     if not members:
         return f"{doubt}no member has taken part yet"

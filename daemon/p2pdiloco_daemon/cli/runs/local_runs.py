@@ -33,8 +33,8 @@ class Need(Enum):
     """The peer that a command needs on this machine."""
 
     NODE = "node"
-    FIRST_PEER = "first peer"
-    ANY = "node or first peer"
+    FIRST_PEER = "bootstrap peer"
+    ANY = "node or bootstrap peer"
 
 
 class Purpose(Enum):
@@ -54,7 +54,7 @@ class NoRunError(UserError):
 
 @dataclass(frozen=True)
 class LocalPeer:
-    """A node or a first peer. Id and name are empty while its directory does not tell them."""
+    """A node or a bootstrap peer. Id and name are empty while its directory does not tell them."""
 
     directory: Path
     is_node: bool
@@ -173,7 +173,7 @@ def run_of(directory: Path) -> LocalRun:
 
 
 def local_peers() -> list[LocalPeer]:
-    """Returns this user's nodes and first peers, the one started last first."""
+    """Returns this user's nodes and bootstrap peers, the one started last first."""
     peers = (LocalPeer.read(path, started_at) for path, started_at in known_directories().items())
     return sorted(peers, key=lambda peer: peer.started_at, reverse=True)
 
@@ -201,7 +201,7 @@ def _why_none(need: Need) -> str:
     if need is Need.FIRST_PEER:
         return (
             "no run was started on this machine; start one with `p2pdiloco bootstrap FILE`, "
-            "or name the directory of its first peer with --dir"
+            "or name the directory of its bootstrap peer with --dir"
         )
     try:
         return f"there is no node in {last_node()}; join again with an invite"

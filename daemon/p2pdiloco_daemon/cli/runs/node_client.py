@@ -164,7 +164,7 @@ def in_directory(directory: Path) -> Target:
     if not (directory / JOIN_FILE).exists():
         raise UserError(
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
-            "first peer with --port"
+            "bootstrap peer with --port"
         )
     # The lock comes last, because probing that of a stopped node could turn away a `join`.
     if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
@@ -197,8 +197,8 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
             raise UserError(printable(message))
         case 404, {"error": str()}:
             raise UserError(
-                f"port {port} belongs to a first peer or to an older p2pdiloco, which cannot be "
-                f"paused or limited; {_NAME_IT}"
+                f"port {port} belongs to a bootstrap peer or to an older p2pdiloco, which cannot "
+                f"be paused or limited; {_NAME_IT}"
             )
     raise _not_a_node(port, "its answer is not a node's", code)
 

@@ -30,7 +30,7 @@ STALE_S = 10 * WRITE_PERIOD_S
 
 def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--dir", type=directory_path, help="directory of the run's first peer")
+    which.add_argument("--dir", type=directory_path, help="directory of the run's bootstrap peer")
     add_run_choice(which)
     if signs:
         parser.add_argument(
@@ -43,7 +43,7 @@ def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None
 
 @dataclass(frozen=True)
 class OwnedRun:
-    """A run as the directory of its first peer shows it."""
+    """A run as the directory of its bootstrap peer shows it."""
 
     files: OwnerFiles
     key_path: Path | None
@@ -109,9 +109,9 @@ class OwnedRun:
                 break
             time.sleep(POLL_S)
         if not is_taken:
-            return "the first peer has not confirmed it yet; `p2pdiloco members` shows who has it"
+            return "the bootstrap peer has not confirmed it; `p2pdiloco members` shows who has it"
         if not alive:
-            return "the first peer has it, and passes it on"
+            return "the bootstrap peer has it, and passes it on"
         later = "" if num_told == len(alive) else "; the others get it by gossip"
         return f"{num_told} of {plural(len(alive), 'live member')} confirmed it{later}"
 
@@ -119,7 +119,7 @@ class OwnedRun:
         reached: list[str] = []
         known = set(log.orders)
         if addresses := self.members().member_addresses:
-            print("the first peer is not running; calling members ...", flush=True)
+            print("the bootstrap peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
             from p2pdiloco_daemon.first_peer.order_delivery import deliver_once
 
@@ -138,5 +138,5 @@ class OwnedRun:
 
 
 def is_current(members: MembersFile) -> bool:
-    """Whether a running first peer has just written the file."""
+    """Whether a running bootstrap peer has just written the file."""
     return members.is_running and time.time() - members.written_at < STALE_S

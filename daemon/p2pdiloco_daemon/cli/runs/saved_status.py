@@ -23,8 +23,8 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
         return 0
     if first_peer := run.peer(Need.FIRST_PEER):
         raise UserError(
-            f"the first peer in {first_peer.directory} is not running; start it as before, with "
-            "`p2pdiloco train` or `bootstrap`"
+            f"the bootstrap peer in {first_peer.directory} is not running; start it as before, "
+            "with `p2pdiloco train` or `bootstrap`"
         )
     directory = saved.peer.directory
     raise UserError(
@@ -41,7 +41,7 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         state, sentence = "finished", "The run is finished."
     elif serves:
         state = "serving"
-        sentence = "The first peer runs without a page: it is starting, or follows no merges."
+        sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
     if is_undelivered(directory):
         sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
     known = read_members(directory) or MembersFile()

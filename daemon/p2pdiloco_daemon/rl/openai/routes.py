@@ -117,7 +117,7 @@ class Completions:
 
 
 async def forward(node_url: Callable[[], str | None], request: web.Request) -> web.StreamResponse:
-    """Has the node with this status page answer, so that the first peer loads no model."""
+    """Has the node with this status page answer, so that the bootstrap peer loads no model."""
     return await _or_error(request, _forward(request, node_url()))
 
 

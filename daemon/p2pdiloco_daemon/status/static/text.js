@@ -89,7 +89,7 @@ export const inUnit = (text, { unit }) => text.replace(/\btoken/g, unit).replace
 
 export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
-/** By peer, the names that the owner has given to invites. Only the first peer knows them. */
+/** By peer, the names that the owner has given to invites. Only the bootstrap peer knows them. */
 export function inviteNames({ overview }) {
   const named = (overview?.accounts ?? []).filter(({ invite_name: name }) => name && name !== "default");
   return new Map(named.map((account) => [account.peer, clean(account.invite_name)]));

@@ -25,7 +25,7 @@ _EVENT_CHARACTERS_MAX = 5000
 """More than any invite. Even if all are escaped as surrogate pairs, they fit a line."""
 
 EventKind = Literal["invite", "staying", "loss", "warning", "error"]
-"""A first peer serves; it stays after its supervisor; a node's loss has changed; a warning was
+"""A bootstrap peer serves; it stays after its supervisor; a node's loss has changed; a warning was
 logged; the command fails."""
 
 _sends_events = False
@@ -124,7 +124,7 @@ class SupervisedCommand:
                 for line in lines:
                     self._take(line)
         self._take(rest)
-        self.process.wait()  # a first peer that has stayed has nobody else to reap it
+        self.process.wait()  # a bootstrap peer that has stayed has nobody else to reap it
 
     def _take(self, line: bytes) -> None:
         text, event = parse_line(line)

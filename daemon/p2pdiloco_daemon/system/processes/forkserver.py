@@ -42,7 +42,7 @@ COMMANDS = (
     "p2pdiloco_daemon.cli.forked",
     "p2pdiloco_daemon.first_peer.app",
 )
-"""The modules to preload for forking whole nodes and first peers."""
+"""The modules to preload for forking whole nodes and bootstrap peers."""
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ORDER_BYTES = 256

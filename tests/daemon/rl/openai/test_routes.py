@@ -87,7 +87,7 @@ async def node_page(worker: Worker) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def asking_train(node_url: str | None) -> AsyncIterator[aiohttp.ClientSession]:
-    """Asks the page of a first peer whose own node has this one."""
+    """Asks the page of a bootstrap peer whose own node has this one."""
     app = build_app(any_status, complete=partial(forward, lambda: node_url))
     async with serving_page(app, 0) as url, aiohttp.ClientSession(url) as session:
         yield session
