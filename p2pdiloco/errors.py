@@ -7,7 +7,7 @@ P2PDilocoError
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
 ├── ServiceError   systemd or launchd did not do what it was asked
-└── PeerError      what a peer sent is wrong: refuse it, count it, go on
+└── PeerError      what a peer sent is wrong: refuse it, count it, continue
     ├── UnsupportedRunError   an authentic spec that this installation cannot run
     └── PayloadError          tensor bytes that do not decode to what was announced
 

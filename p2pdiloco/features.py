@@ -15,7 +15,7 @@ Rules: TypeAlias = Literal["0.3", "0.4", "0.5"]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Features:
     deals_data: bool
-    """Members share out the data, so that an epoch shows each example once."""
+    """Members shard the data, so that an epoch shows each example once."""
     merges_zeros: bool
     """An outer gradient may be zero."""
     counts_worker_memory: bool
@@ -26,18 +26,18 @@ class Features:
     """The steps of any period that a plan may choose count, however slow the others are."""
 
     announces_refusals: bool
-    """Heartbeats say that lone work was refused, and its maker then tries the refuser's."""
+    """Heartbeats say that unwitnessed work was refused, and its maker then tries the refuser's."""
     witnesses_lapse: bool
     """The signature of a revoked or expired member witnesses nothing."""
     zero_keeps_norm_limit: bool
-    """In rl, a merge without advantage does not lower the limit on the next one's norm."""
+    """In RL, a merge without advantage does not lower the limit on the next one's norm."""
     merges_when_resting: bool
     """Every synchronizer opens a round for learners that rest."""
     follows_trl: bool
-    """In rl, scripts, formats and the warm-up are read as by TRL, and the rate is scaled."""
+    """In RL, scripts, formats and the warm-up are read as by TRL, and the rate is scaled."""
 
     plans_rl: bool
-    """The rounds of rl may follow the links."""
+    """The rounds of RL may follow the links."""
     fits_payloads: bool
     """Dense periods fit the uplinks, and a slow merge does not raise the density."""
     tree_broadcast: bool
@@ -48,18 +48,18 @@ class Features:
     """Where the rates have decayed, only the shortest runs end with a dense merge."""
 
     vouches_for_siblings: bool
-    """A lone merge may show the witnesses of another merge of the same parent."""
+    """An unwitnessed merge may show the witnesses of another merge of the same parent."""
     speeds_may_rise: bool
-    """The bound on lone work rises after ten minutes, and the owner's node has none."""
+    """The bound on unwitnessed work rises after ten minutes, and the owner's node has none."""
     measures_passes: bool
-    """The footprint has the costs of passes, and counts experts that go into 4 bits."""
+    """The footprint has the costs of passes, and counts experts that are quantized."""
     balances_on_request: bool
     """A pretrained mixture has a balancing loss only if its config asks for the routers' logits."""
     outlasts_outages: bool
     """Nobody merges alone while the only other member is silent for a few seconds."""
     allows_for_scores: bool
-    """Nobody merges alone while the only other member scores, and the bootstrap peer's checks of
-    lone work keep to the budget of the learner that scores for it."""
+    """Nobody merges alone while the only other member evaluates, and the bootstrap peer's checks of
+    unwitnessed work keep to the budget of the learner that evaluates for it."""
     has_one_rank: bool
     """An adapter has its rank on fused experts too, where peft doubles it for some families."""
     always_fills_links: bool
@@ -67,7 +67,7 @@ class Features:
     exports_best: bool
     """An earlier model with a clearly lower held-out loss is exported in place of the final one."""
     seeds_tasks: bool
-    """In rl, tasks and sampling noise follow from the seed, and not from the run id."""
+    """In RL, tasks and sampling noise follow from the seed, and not from the run id."""
 
 
 @cache

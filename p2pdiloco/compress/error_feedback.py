@@ -7,8 +7,8 @@ This follows SparseLoCo (arXiv 2508.15706). A merge is cut to a sparse payload t
 synchronizer rotates, so it remembers nothing. Each contributor therefore keeps its own part of the
 coordinates that were cut.
 
-With a lookahead b, the learner goes on from anchor - b * error, and so does not learn again what is
-still on its way (step-ahead error feedback, arXiv 2008.05823). Its outer gradient then contains
+With a lookahead b, the learner continues from anchor - b * error, and so does not learn again what
+is still on its way (step-ahead error feedback, arXiv 2008.05823). Its outer gradient then contains
 b * error already, and the decay above becomes decay - b.
 
 The functions are elementwise, so they can be applied piece by piece. They modify no argument: after

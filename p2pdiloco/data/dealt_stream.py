@@ -43,8 +43,8 @@ class _Place(Generic[E]):
 
 
 class DealtStream(Generic[E]):
-    """A stream of the dealt blocks, which never waits. Blocks of a missing shard are put off, and
-    without any other blocks, as before the first deal, examples come in the source's own order."""
+    """A stream of assigned blocks, which never waits. Blocks of a missing shard are put off, and
+    without any others, as before the first assignment, examples come in the source's order."""
 
     def __init__(self, source: Source[E]) -> None:
         self._source = source
@@ -56,7 +56,7 @@ class DealtStream(Generic[E]):
     @property
     def cursor(self) -> int:
         """The position, equal on ranks that have drawn the same. Setting it back undoes the last
-        batch. Any other value only moves the source, since a restarted learner gets a new deal."""
+        batch. Any other value only moves the source, since a restarted learner gets new blocks."""
         return (self._source.cursor + self._place.checksum) % _CURSORS
 
     @cursor.setter
@@ -73,7 +73,7 @@ class DealtStream(Generic[E]):
 
     @property
     def turns(self) -> list[int]:
-        """The turn in which each span of the deal begins."""
+        """The turn in which each assigned span begins."""
         return [start // SHARD_BLOCKS for start, _ in self._place.hand]
 
     def deal(self, spans: Iterable[Span]) -> None:

@@ -105,7 +105,7 @@ def _download(url: str, start: int, end: int) -> bytes:
     except Exception as error:  # whichever HTTP library the hub client uses
         raise UserError(
             f"{url} cannot be downloaded: {one_line(error)}; check the connection and repeat the "
-            "command, which goes on where it was"
+            "command, which resumes where it stopped"
         ) from error
     return response.content if response.status_code == 206 else response.content[start:end]
 

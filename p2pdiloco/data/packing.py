@@ -16,7 +16,7 @@ RUN_TOKENS = 1 << 16
 
 
 class Continued(Example):
-    """A piece of a document that goes on in the next example."""
+    """A piece of a document that continues in the next example."""
 
     __slots__ = ()
 

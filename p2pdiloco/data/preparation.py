@@ -1,4 +1,4 @@
-"""Turns a spec's data into examples, going on where it was interrupted.
+"""Turns a spec's data into examples, and resumes after an interruption.
 
 The data is always tokenized in the same segments, so the examples do not depend on whether or where
 that happened. A later attempt loads the saved segments and skips the files that they cover. Of the

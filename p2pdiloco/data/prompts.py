@@ -1,4 +1,4 @@
-"""Reads the rows of an rl task: a `prompt`, and any other columns.
+"""Reads the rows of an RL task: a `prompt`, and any other columns.
 
 The prompt is text or messages.
 """

@@ -19,7 +19,7 @@ Span = tuple[int, int]
 """Start and end in a text."""
 
 PromptRow = dict[str, JsonValue]
-"""A task of an rl run: its `prompt`, and the columns that its rewards need."""
+"""A task of an RL run: its `prompt`, and the columns that its rewards need."""
 
 Progress = Callable[[int, int | None], None]
 """Called with the bytes done, and the bytes in all where that is known."""

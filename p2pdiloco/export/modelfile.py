@@ -64,8 +64,7 @@ def write_modelfile(
     settings: GenerationConfig,
     system: str | None = None,
 ) -> list[str]:
-    """Writes the Modelfile beside the GGUF file, and one for that file in 4 bits. Returns
-    warnings."""
+    """Writes the Modelfile beside the GGUF file, and one for its 4-bit copy. Returns warnings."""
     # A Modelfile has no escapes, and its parser drops what is not printable. A template has them.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
     template, warnings = _template(tokenizer, None if is_plain else system)
@@ -83,7 +82,7 @@ def write_modelfile(
 
 
 def in_four_bits(weights: Path) -> tuple[Path, Path]:
-    """Returns where llama-quantize is to write a GGUF file in 4 bits, and its Modelfile."""
+    """Returns where llama-quantize is to write a GGUF file's 4-bit copy, and its Modelfile."""
     name = weights.stem.rpartition("-")[0]
     return weights.with_stem(f"{name}-{FOUR_BITS}"), weights.with_name(f"Modelfile.{FOUR_BITS}")
 

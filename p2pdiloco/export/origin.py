@@ -83,7 +83,7 @@ class Origin:
         self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
         states = (name.partition(".quant_state.") for name in self.tensors)
         self.packed = {name for name, is_state, _ in states if is_state}
-        """The weights in 4 bits. The names of their scales begin with theirs."""
+        """The 4-bit weights. The names of their scales begin with theirs."""
 
     def write_files(self, folder: Path, but: Collection[str] = ()) -> None:
         """Writes the files beside the weights as they came, `but` those with these patterns."""

@@ -1,4 +1,4 @@
-"""Compiles a model's layers for training, and goes on without if that fails."""
+"""Compiles a model's layers for training, and continues uncompiled if that fails."""
 
 from collections.abc import Callable
 from functools import wraps

@@ -1,4 +1,4 @@
-"""Decides from held-out scores when a run should stop, and whether an earlier model was better."""
+"""Decides from evaluations when a run should stop, and whether an earlier model was better."""
 
 import math
 from collections.abc import Iterable
@@ -6,8 +6,8 @@ from collections.abc import Iterable
 CLEAR_SHARE, CLEAR_NATS = 0.02, 0.02
 """A loss must be lower by both to outweigh the further training, which a small sample may miss."""
 PATIENCE_SHARE = 0.05
-"""Scores come by the clock. So that a long run does not stop at a few minutes of noise, they count
-only if this share of it lies between them."""
+"""Evaluations come by the clock. So that a long run does not stop at a few minutes of noise, they
+count only if this share of it lies between them."""
 
 
 def is_clearly_better(
@@ -23,7 +23,7 @@ def is_clearly_better(
 
 
 def scores_since(best_tokens: int, scored_at: Iterable[int], end_tokens: int | None) -> int:
-    """Counts the scores after the best one. Without an end, the run is as long as it has come."""
+    """Counts the evaluations after the best. A run without an end is as long as it has come."""
     count, last = 0, best_tokens
     for tokens in scored_at:
         if tokens > last and tokens - last >= PATIENCE_SHARE * (end_tokens or tokens):

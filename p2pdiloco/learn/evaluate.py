@@ -127,8 +127,8 @@ def greedy_tokens(
     time_s: float,
 ) -> list[tuple[list[int], bool]]:
     """Returns for each prompt the likeliest tokens up to one of `ends` or the model's own end
-    tokens, and whether its limit or the time has cut them short. They are one batch, since a base
-    in 4 bits may be unpacked for each pass."""
+    tokens, and whether its limit or the time has cut them short. They are one batch, since a 4-bit
+    base may be unpacked for each pass."""
     if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
         return [  # it may read padding, as RWKV does
             greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]

@@ -1,4 +1,4 @@
-"""Inner steps and scores of an image classifier. Each image counts as one token."""
+"""Inner steps and evaluation of an image classifier. Each image counts as one token."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -20,14 +20,14 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec
 
 SCORE_PIXELS = 1 << 18
-"""Pixels that are scored at once: five images of 224 pixels, or 64 of 64."""
+"""Pixels that are evaluated at once: five images of 224 pixels, or 64 of 64."""
 
 SHIFT_SHARE = 1 / 8
 """The largest shift as a share of an image's side, as in the usual recipe for CIFAR."""
 
 
 class ImageBatches(Protocol):
-    """A source of images, such as `data.image_shards.ImageStream`."""
+    """A source of images, such as `data.images.shards.ImageStream`."""
 
     cursor: int
 

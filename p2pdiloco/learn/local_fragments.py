@@ -33,5 +33,5 @@ class LocalFragments:
         self.steps[p], self.tokens[p] = steps, tokens
 
     def add_to_fragment(self, p: int, values: Vector) -> None:
-        """Adds `values`, f32 [n], to fragment p; its counters go on."""
+        """Adds `values`, f32 [n], to fragment p; its counters are kept."""
         self.tensors.write(p, values, 1.0)

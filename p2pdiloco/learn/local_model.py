@@ -40,7 +40,7 @@ class StepResult:
     steps: int = 1
     """The steps of `InnerSpec.step_examples` in this update. All counters of steps count these."""
     blocks: tuple[Span, ...] = ()
-    """The dealt blocks of the data that it has begun."""
+    """The assigned blocks of the data that it has begun."""
 
 
 class LocalModel(LocalFragments):
@@ -89,11 +89,11 @@ class LocalModel(LocalFragments):
         raise NotImplementedError
 
     def follow(self, step: int) -> None:
-        """Sets the learning-rate schedule to this step of the run; local steps go on from there."""
+        """Sets the learning-rate schedule to this step of the run; local steps count from there."""
         self._steps_behind = max(0, step) - self.num_steps
 
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
-        """Replaces the peak rates of AdamW and Muon. The schedule and the moments go on."""
+        """Replaces the peak rates of AdamW and Muon. The schedule and the moments are kept."""
         peaks = {"learning_rate": learning_rate, "muon_learning_rate": muon_learning_rate}
         self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
 
@@ -102,7 +102,7 @@ class LocalModel(LocalFragments):
         self._rate_factor, self._batch_factor = rate_factor, batch_factor
 
     def deal(self, spans: Sequence[Span]) -> None:
-        """Names the blocks to read next. A loop whose stream is not dealt keeps its own order."""
+        """Names the blocks to read next. A loop that takes no assignments keeps its own order."""
 
     def _begin_step(self) -> None:
         """Sets the learning rate and clears the gradients."""

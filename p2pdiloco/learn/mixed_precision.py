@@ -33,7 +33,7 @@ class MixedPrecision:
     def __init__(self, precision: Precision, device: torch.device) -> None:
         self._kind = device.type
         self.dtype = float_type(product_type(precision, traits_of(device)))
-        # With 4 bits, the cards of one learner may differ in type. Their gradients are summed.
+        # With a 4-bit base, one learner's GPUs may differ in type. Their gradients are summed.
         self._scales = self.dtype == torch.float16 or (precision, self._kind) == ("4bit", "cuda")
         self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
         self._num_finite = self._num_skipped = 0

@@ -6,7 +6,7 @@ byte.
 The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences never
 touch a held-out block. Every node draws from the whole training text, in an order of its own that
 follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at once. From
-protocol 6 on, the text is dealt out instead; see `p2pdiloco.data.dealt_stream`.
+protocol 6 on, the text is sharded instead; see `p2pdiloco.data.dealt_stream`.
 
 The whole text is held in memory: its bytes while it is read, then 1, 2 or 4 bytes per token.
 """

@@ -104,7 +104,7 @@ def resumed(limits: Limits, state: PauseState, situation: Situation) -> PauseSta
             return replace(state, ignores_battery=True)
         case Pause(cause="traffic"):
             raise UserError(
-                f"the traffic limit of {limits.traffic} is used up; raise or lift it to go on"
+                f"the traffic limit of {limits.traffic} is used up; raise or lift it to resume"
             )
     return state
 
@@ -137,7 +137,7 @@ def _memory(limits: Limits, state: PauseState) -> Pause | None:
         "memory",
         None,
         f"Paused: this run needs about {needed} of memory, and the limit is "
-        f"{bytes_text(limits.memory_bytes)}. Raise the limit to go on.",
+        f"{bytes_text(limits.memory_bytes)}. Raise the limit to resume.",
     )
 
 

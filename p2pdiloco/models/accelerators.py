@@ -21,13 +21,13 @@ def traits_of(device: torch.device | str) -> DeviceTraits:
         return devices.XPU if has_units else devices.OLDER_XPU
     if device.type != "cuda":
         return devices.best_traits(device.type)
-    card = torch.cuda.get_device_properties(device)
+    gpu = torch.cuda.get_device_properties(device)
     if not torch.version.hip:
-        older = devices.VOLTA if card.major == 7 else devices.PASCAL
-        return devices.AMPERE if card.major >= 8 else older
-    if card.gcnArchName.startswith(_CDNA_ARCHITECTURES):
+        older = devices.VOLTA if gpu.major == 7 else devices.PASCAL
+        return devices.AMPERE if gpu.major >= 8 else older
+    if gpu.gcnArchName.startswith(_CDNA_ARCHITECTURES):
         return devices.CDNA
-    return devices.RDNA3 if card.gcnArchName.startswith(_RDNA3_ARCHITECTURES) else devices.OLDER_AMD
+    return devices.RDNA3 if gpu.gcnArchName.startswith(_RDNA3_ARCHITECTURES) else devices.OLDER_AMD
 
 
 def has_native_bf16(device: torch.device) -> bool:
@@ -44,10 +44,10 @@ def float_type(precision: str) -> torch.dtype:
 
 
 def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
-    """Makes it this process's device, or libraries would ask the first card and take memory there.
+    """Makes it this process's device, or libraries would ask the first GPU and take memory there.
     Products in float32 may round their inputs to TF32, unless they must be exact.
 
-    A card gets no more than the memory that is free now. Under Windows and WSL its driver would
+    A GPU gets no more than the VRAM that is free now. Under Windows and WSL its driver would
     lend the host's instead of failing, and steps would be several times slower.
     """
     device = torch.device(device)
@@ -66,7 +66,7 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
 
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
     """Makes Apple's GPU run out of memory beyond `num_bytes`. Its own limit lies above the RAM, so
-    the Mac would swap before a step is repeated in smaller parts. `activate` limits a card."""
+    the Mac would swap before a step is repeated in smaller parts. `activate` limits other GPUs."""
     if torch.device(device).type == "mps":
         fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
         torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))

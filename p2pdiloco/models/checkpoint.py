@@ -77,8 +77,7 @@ def advice_for(config: PretrainedConfig, otherwise: str) -> str:
 
 
 def read_config(source: str) -> PretrainedConfig:
-    """The configuration of a checkpoint of any kind; UserError for a quantization that is not the
-    4 bits of bitsandbytes."""
+    """The configuration of any checkpoint; UserError for a quantization other than QLoRA's."""
     with loading(source):
         config = AutoConfig.from_pretrained(located(source), trust_remote_code=False)
     _refuse(source, refusals.objection_to_quantization(config))

@@ -75,7 +75,7 @@ PASCAL = replace(_CUDA, fuses_attention=("float32", "fp16"))
 """Below 7.0, where Triton ends."""
 
 CDNA = replace(AMPERE, has_tf32=False)
-"""AMD's Instinct cards from the MI200 on. ROCm calls its devices `cuda`."""
+"""AMD's Instinct GPUs from the MI200 on. ROCm calls its devices `cuda`."""
 RDNA3 = replace(_CUDA, precision="bf16", compiles=True)
 """Radeon RX 7000 and later. On many of them, torch leaves fused attention off as experimental."""
 OLDER_AMD = replace(_CUDA, precision="fp16")

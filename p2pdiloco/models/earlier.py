@@ -102,7 +102,7 @@ def base_of(folder: Path) -> str:
 
 
 def as_lora(folder: Path) -> AdapterSpec | None:
-    """Returns the table [adapter] of a run that can go on training this adapter. None if it is
+    """Returns the table [adapter] of a run that can continue training this adapter. None if it is
     more than plain LoRA of one rank, such as DoRA or one that has a whole head."""
     config = adapter_config(folder)
     matrices = [_LORA_MATRIX.fullmatch(name) for name in tensor_names(folder)]

@@ -56,7 +56,7 @@ LOGIT_CHUNK_VALUES = 1 << 25
 150,000. It holds three float32 tensors of that size, 0.4 GB, however large the micro-batch is."""
 
 BATCH_TOKENS_MAX = 8192
-"""Tokens per forward pass of an rl run with a new model, which is small."""
+"""Tokens per forward pass of an RL run with a new model, which is small."""
 GROUP_TOKENS_MAX = 2048
 """The same for a pretrained model, counted before prefixes are merged."""
 
@@ -82,7 +82,7 @@ class Preferences(BaseModel):
     gradient_checkpointing: bool | None = None
     compiles: bool = False
     may_quantize: bool = True
-    """False where the node cannot use 4 bits: without bitsandbytes, with shards or with vLLM."""
+    """False where the node cannot use a 4-bit base: without bitsandbytes, with shards or vLLM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +110,7 @@ class Fit:
     """With it, a pass takes more rows if they are shorter, and is checkpointed only beyond it."""
 
     def smaller(self) -> "Fit | None":
-        """Returns the fit to try after running out of memory, or None if there is no smaller
-        one."""
+        """Returns the fit to try after running out of memory, or None if this is the smallest."""
         if self.micro_batch_size > 1:
             return self.at_most(self.micro_batch_size // 2)
         if self.gradient_checkpointing:
@@ -194,7 +193,7 @@ def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU)
 def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
     """Returns the one or two precisions that a node takes in turn if its fastest has no room.
 
-    It quantizes a language model if that frees a good part of the memory. In an rl run others
+    It quantizes a language model if that frees a good part of the memory. In an RL run others
     would then refuse its rollouts.
     """
     if wanted.precision or not spec.adapter:
@@ -262,7 +261,7 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
 
 
 def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """The part of `frozen_bytes` that a learner keeps on the host instead of on its card."""
+    """The part of `frozen_bytes` that a learner keeps on the host instead of in VRAM."""
     sizes = config_sizes(spec)
     if precision != "4bit" or traits.shares_host_memory:
         return 0
@@ -289,18 +288,18 @@ def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
 
 
 def rl_pass_tokens(spec: RunSpec) -> int:
-    """The most tokens that an rl learner takes at once, however much memory it has."""
+    """The most tokens that an RL learner takes at once, however much memory it has."""
     return BATCH_TOKENS_MAX if spec.model.checkpoint is None else GROUP_TOKENS_MAX
 
 
 def rl_micro_batch_size(spec: RunSpec) -> int:
-    """The largest micro-batch of an rl run. It counts trajectories of the greatest length, and
+    """The largest micro-batch of an RL run. It counts trajectories of the greatest length, and
     takes more of those that are shorter."""
     return -(-rl_pass_tokens(spec) // spec.data.sequence_length)
 
 
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """Returns the preferences of an rl run: float32 if its rollouts are exact, and checkpointing if
+    """Returns the preferences of an RL run: float32 if its rollouts are exact, and checkpointing if
     they are long."""
     if spec.rolls_out_exactly:
         wanted = wanted.model_copy(update={"precision": "float32"})
@@ -408,7 +407,7 @@ def _head_bytes(spec: RunSpec, num_tokens: int) -> int:
 
 
 def _logits_per_token(spec: RunSpec) -> int:
-    """An rl run has a loss of its own, whose logits its footprint leaves out."""
+    """An RL run has a loss of its own, whose logits its footprint leaves out."""
     return 0 if spec.traits.rolls_out else config_sizes(spec).vocabulary_size
 
 

@@ -28,7 +28,7 @@ def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
 
 
 def is_4bit(config: PretrainedConfig) -> bool:
-    """Whether the checkpoint comes in the 4 bits of bitsandbytes, NF4 or FP4."""
+    """Whether the checkpoint is a 4-bit one of bitsandbytes, NF4 or FP4."""
     return bool(quantization_of(config).get("load_in_4bit"))
 
 
@@ -81,7 +81,7 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
 
 
 def cast_others(model: PreTrainedModel, dtype: torch.dtype) -> None:
-    """Casts the weights that are not quantized. transformers leaves those of a checkpoint in 4 bits
+    """Casts the weights that are not quantized. transformers leaves those of a 4-bit checkpoint
     as they are stored, whatever type it is asked for."""
     exempt = model._get_dtype_plan(dtype)
     for name, weight in model.named_parameters():

@@ -1,4 +1,4 @@
-"""Frozen experts in 4 bits, and adapters on experts without a copy of their weights.
+"""Frozen 4-bit experts, and adapters on experts without a copy of their weights.
 
 transformers quantizes linear layers only. bitsandbytes can unpack a whole stack on each use, and
 peft adds an adapter to a copy of it; autograd then keeps that copy, and computes its gradient. For
@@ -28,7 +28,7 @@ _RANK_MULTIPLE = 8
 
 
 def num_packable_values(model: torch.nn.Module) -> int:
-    """Counts the frozen values that `packing_experts` would put into 4 bits."""
+    """Counts the frozen values that `packing_experts` would quantize."""
     modules = filter(_is_standard, expert_modules(model).values())
     weights = (each for module in modules for each in module.parameters(recurse=False))
     return sum(each.numel() for each in weights if each.ndim == 3 and not each.requires_grad)

@@ -1,6 +1,6 @@
 """Tries whether a device trains with fused attention, where its row in `devices` does not say so.
 
-ROCm has experimental kernels for Radeon cards, and torch 2.16 has a backward pass for Macs.
+ROCm has experimental kernels for Radeon GPUs, and torch 2.16 has a backward pass for Macs.
 """
 
 import os

@@ -160,7 +160,7 @@ def _footprint(
 
 
 def _num_values(weight: Tensor) -> int:
-    """Counts a weight's values. One in 4 bits has the shape of its bytes."""
+    """Counts a weight's values. A 4-bit one has the shape of its bytes."""
     return math.prod((getattr(weight, "quant_state", None) or weight).shape)
 
 

@@ -69,7 +69,7 @@ def objection_to_files(files: Collection[str], base: str | None = None) -> str |
     if ADAPTER_CONFIG in files:
         return (
             f"is an adapter, not a whole model; name its base{f' {base!r}' if base else ''}, or "
-            "go on from it with `p2pdiloco new --model` and this name"
+            "continue from it with `p2pdiloco new --model` and this name"
         )
     if matching(files, _WEIGHTS):
         return None
@@ -77,20 +77,19 @@ def objection_to_files(files: Collection[str], base: str | None = None) -> str |
 
 
 def objection_to_quantization(config: PretrainedConfig) -> str | None:
-    """Objects to all but the 4 bits of bitsandbytes, which alone pass a gradient on every
-    device."""
+    """Objects to all but 4-bit bitsandbytes, which alone passes a gradient on every device."""
     table = quantization_of(config)
     if is_4bit(config):
         if find_spec("bitsandbytes"):
             return None
-        return f"is in 4 bits, which needs bitsandbytes: {install_command('bitsandbytes')}"
+        return f"is a 4-bit base, which needs bitsandbytes: {install_command('bitsandbytes')}"
     method = str(table.get("quant_method") or "")
     if not method and "bits" in (getattr(config, "quantization", None) or table):
         return f"is quantized for MLX, which only MLX can train; {_ORIGINAL}"
     if not table:
         return None
     name = "8 bits of bitsandbytes" if table.get("load_in_8bit") else method.upper()
-    way_out = f"{_ORIGINAL}, or a copy in the 4 bits of bitsandbytes"
+    way_out = f"{_ORIGINAL}, or a 4-bit bitsandbytes copy (QLoRA)"
     if unpacking := _UNPACKING_CONFIGS.get(method):
         way_out = (
             "name a copy in BF16, or make one: load it in transformers with quantization_config="

@@ -47,7 +47,7 @@ def load_skeleton(
         stored, template = _Stored(folder), meta_model(config, genesis)
         if is_packed and stack_names(template) and any(map(_PACKED_EXPERT.search, stored.shapes)):
             raise ValueError(
-                "its experts are in the 4 bits of bitsandbytes, one by one; name the checkpoint "
+                "its experts are 4-bit bitsandbytes layers, one by one; name the checkpoint "
                 "in 16 bits, which a node quantizes itself"
             )
         model, found = load_model(

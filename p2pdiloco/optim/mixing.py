@@ -132,7 +132,7 @@ class Continuation:
                = [A - lr (1 + mu) theta - lr mu^2 s]  +  lr (1 + mu) local
                =  base                                +  share       local
 
-    So a learner that holds `base` goes on from theta' at the boundary where its round ends: it
+    So a learner that holds `base` continues from theta' at the boundary where its round ends: it
     pauses for one multiplication, and no step is taken from a value that is then overwritten.
     """
 

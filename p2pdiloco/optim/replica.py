@@ -46,9 +46,8 @@ from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 
 NORM_RATIO_MAX = 20.0
-"""The largest accepted ratio of an outer gradient's norm to its anchor's. The worst honest case
-seen is a few, for a new embedding in its first round. Garbage is usually orders of magnitude
-above."""
+"""The largest accepted ratio of an outer gradient's norm to its anchor's. The largest honest one is
+a few, for a new embedding in its first round. Garbage is usually orders of magnitude above."""
 
 OFFERED_SHARE_MAX = 0.5
 """A learner clips its own outer gradient to this fraction of the limit, which hours without a merge
@@ -61,7 +60,7 @@ BUFFER_NORM_MAX = 1e18
 """Buffers have the scale of the data, which no anchor predicts. Squares must fit float32."""
 
 DENSE_WIRE: WireFormat = "int8"
-"""In a sparse run, the codec of a dense last merge, and of rl where the links have room."""
+"""In a sparse run, the codec of a dense last merge, and of RL where the links have room."""
 
 
 class StaleBaseError(P2PDilocoError):

@@ -4,7 +4,7 @@ A sync meets the requests of the coming seconds, not those of the last. WA-DiLoC
 known schedule of bursts. We regress them on the recent load, from this machine's own history.
 The value of waiting is that of optimal stopping, by least squares (Longstaff and Schwartz, 2001):
 going backwards from the end of the window, a sync begins wherever its predicted cost is at most the
-predicted cost of going on.
+predicted cost of waiting longer.
 """
 
 from bisect import bisect_right

@@ -64,7 +64,7 @@ class MixSizes:
     """The most members of a Mix2; 1 in a run without one."""
 
     def num_partners(self, num_members: int) -> int:
-        """Returns the number of partners in one Mix1. A lone node plans as if it had one."""
+        """Returns the number of partners in one Mix1. A node alone plans as if it had one."""
         most = {"pairwise": 1, "hypercube": 1, "exponential": 2, "ring": 2}
         return max(1, min(num_members - 1, most.get(self.mix, self.group_max - 1)))
 

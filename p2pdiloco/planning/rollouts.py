@@ -1,4 +1,4 @@
-"""Plans the rounds of an rl run, whose learners wait for each merge.
+"""Plans the rounds of an RL run, whose learners wait for each merge.
 
 H is the number of minibatches in a share, and the rollouts set the period. That leaves the codec:
 payloads are dense if the uploads of a round then take a small share of the step, and otherwise as
@@ -41,7 +41,7 @@ class RolloutPlan(RoundPlan):
 def plan_waits(
     times: SyncTimes, payloads: Payloads, measured: Measurements, num_members: int, work_s: float
 ) -> RolloutPlan:
-    """Plans an rl round. `work_s` is the time from a merge to the next round; 0 if unknown."""
+    """Plans an RL round. `work_s` is the time from a merge to the next round; 0 if unknown."""
     budget = LinkBudget(
         num_values=payloads.num_values,
         largest_share=1.0,

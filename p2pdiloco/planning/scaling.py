@@ -46,17 +46,17 @@ def outer_factor(members: float) -> float:
 
 
 def trend_gain(members: float) -> float:
-    """Returns the multiple of the merges' moving mean that the outer step adds.
+    """Returns the multiple of the outer EMA that the outer step adds.
 
     A longer step would overshoot in the steep directions, which a learner settles within a period.
-    The mean holds only the flat ones, in which merge after merge goes the same way.
+    The EMA holds only the flat ones, in which merge after merge goes the same way.
     """
     return math.sqrt(members) - 1
 
 
 def lookahead_factor(members: float, has_trend: bool = False) -> float:
     """Returns the factor on the share of its unsent work that a learner keeps in its weights. With
-    a trend, that work will move the model further once it is sent."""
+    an outer EMA, that work will move the model further once it is sent."""
     return keep_factor(members) if has_trend else 1 / math.sqrt(members)
 
 

@@ -158,7 +158,7 @@ class SteerLearner:
 
 @dataclass(frozen=True, slots=True)
 class DealBlocks:
-    """Read these blocks of the data next, in place of those dealt before. Answer: StepsDone."""
+    """Read these blocks of the data next, in place of those assigned before. Answer: StepsDone."""
 
     spans: tuple[Span, ...]
 
@@ -259,7 +259,7 @@ class CutRound:
 @dataclass(frozen=True, slots=True)
 class FinishRound:
     """Take the outer step. Our start is mixed with the partners' in `starts`, and our outer
-    gradient with theirs in `outers`, if there is a Mix2. The learner goes on from the result.
+    gradient with theirs in `outers`, if there is a Mix2. The learner continues from the result.
 
     Answer: FragmentInstalled and RoundFinished, both of `version`; or RoundUnfinished.
     """

@@ -16,7 +16,7 @@ SURPLUS = 1 / 32
 """The share by which the allowances together exceed the run, so that one merge usually reaches the
 end. The learners of a long run get there before they rest."""
 REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
-"""If nothing is merged for this long and this many periods, the learner goes on without a limit,
+"""If nothing is merged for this long and this many periods, the learner continues without a limit,
 where a synchronizer of 0.3.0 or a partner in gossip may be waiting for its steps."""
 
 

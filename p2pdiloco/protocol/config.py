@@ -38,7 +38,7 @@ class NodeConfig:
     """Whether learners block from snapshot to merge, which waits for all (synchronous DiLoCo)."""
 
     rolls_out: bool = False
-    """Whether learners train on a share of rollouts and then wait for the merge, as in rl."""
+    """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
     protocol_version: int = PROTOCOL_VERSION
     adaptive: Payloads | None = None
     """The payloads' sizes, if rounds follow the links and step times. `times` are then minimums."""
@@ -47,11 +47,11 @@ class NodeConfig:
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
     is_robust: bool = False
     by_invite: bool = False
-    """Whether all keys of an invite are one member, whose lone work the others check."""
+    """Whether all keys of an invite are one member, whose unwitnessed work the others check."""
     has_held_out: bool = True
-    """Whether there is a loss to check lone work by."""
+    """Whether there is a loss to check unwitnessed work by."""
     shares_data: bool = True
-    """Whether all members have the same data. Otherwise each scores the model on its own."""
+    """Whether all members have the same data. Otherwise each evaluates the model on its own."""
     owner: str = ""
     """The owner's public key, in hex."""
     deck: Deck | None = None

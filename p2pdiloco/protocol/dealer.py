@@ -1,4 +1,4 @@
-"""Deals out the training data, so that an epoch shows each example once.
+"""Assigns the training data to members, so that an epoch shows each example once.
 
 Nobody is in charge. A member reads on from a random free place in the `Deck` until it meets blocks
 that another has read or claimed, and then takes another free place of the earliest epoch that has
@@ -33,7 +33,7 @@ AHEAD_EPOCHS_MAX = 0.25
 AHEAD_STEPS_MIN = 2
 """The fewest steps that a claim covers: the learner draws a batch before it reports the last."""
 GONE_S = 30.0
-"""A silent member may still merge its work, so that is dealt again only after this long."""
+"""A silent member may still merge its work, so that is reassigned only after this long."""
 NEWS_BEATS = STRETCH_MAX + 1
 """Blocks that were read are news for this many heartbeats, since a slow link skips some."""
 SPANS_MAX = 512
@@ -226,7 +226,7 @@ class Dealer:
         return self._deck.blocks_of(max(num + sum(carried.values()) for num, carried in fragments))
 
     def _speeds(self) -> dict[PeerId, float]:
-        """Returns the speeds of the members that read dealt blocks; attached scripts do not."""
+        """Returns the speeds of the members that read assigned blocks; attached scripts do not."""
         node = self._node
         heard = node.membership.ready(node.now)
         speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}

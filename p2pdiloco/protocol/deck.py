@@ -10,7 +10,7 @@ from dataclasses import dataclass
 SHARD_BLOCKS = 4096
 """The blocks of a shard: about 500 tokens each in a full one, and some empty in a small one."""
 BEGUN_KEPT = 64
-"""The number of its last spans that a learner skips in a new deal, which may predate them."""
+"""The number of its last spans that a learner skips in a new assignment, which may be older."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,7 @@ class Ending:
             return
         node.end.since = node.now if is_reached else None
         node.do(PauseLearner(is_reached))
-        node.note("the run has reached its end" if is_reached else "the run goes on")
+        node.note("the run has reached its end" if is_reached else "the run resumes")
         self._wait("merging the last work" if is_reached else "")
         if not is_reached:
             node.end.agreed, node.end.confirmed = [], []
@@ -186,7 +186,7 @@ class Ending:
         sentence = (
             f"waiting up to {MISSING_S / 60:.0f} min for {self._missing_names()}, who may have "
             "finished the run without this machine. `p2pdiloco join` there serves that model, and "
-            "`p2pdiloco finish` here goes on without it"
+            "`p2pdiloco finish` here continues without it"
         )
         if sentence != self.explanation:
             self.node.note(sentence)

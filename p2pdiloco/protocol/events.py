@@ -54,7 +54,7 @@ class StepsDone:
 
 @dataclass(frozen=True, slots=True)
 class ScoringChanged:
-    """The learner has stopped for a score, of whatever model, or has finished it."""
+    """The learner has stopped for an evaluation, of whatever model, or has finished it."""
 
     is_scoring: bool
 
@@ -220,7 +220,7 @@ class ModelScored:
     precision: str = "float32"
     """Losses of different precisions cannot be compared."""
     interval_s: float = 0.0
-    """The time between two checks that the scorer's budget allows, if it has one."""
+    """The time between two checks that the evaluator's budget allows, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,14 +392,14 @@ class WrongBytes:
 
 @dataclass(frozen=True, slots=True)
 class DispatcherIdle:
-    """In an rl run: the synchronizer dispatches no rollouts, so no round will be due."""
+    """In an RL run: the synchronizer dispatches no rollouts, so no round will be due."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class CodeFailed:
-    """In an rl run: this machine cannot run the owner's code, though others can."""
+    """In an RL run: this machine cannot run the owner's code, though others can."""
 
     reason: str
 

@@ -57,4 +57,4 @@ def _keep(node: CoreState, credential: Credential) -> None:
         seen = {node.invite_of(node.me), *(each.invite for each in node.credentials.values())}
         node.has_several_invites = len(seen - {node.config.owner}) > 1
     node.membership.reconsider(credential.peer)
-    verdicts.name_by_invite(node, [credential.peer])
+    verdicts.flag_by_invite(node, [credential.peer])

@@ -81,8 +81,8 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
 
 
 def scoring_changed(node: CoreState, is_scoring: bool) -> None:
-    """Asks the others to wait for a scoring learner, since a lone merge would cost it more scores.
-    They wait as long again afterwards, in which it joins the rounds that have become overdue."""
+    """Asks the others to wait for an evaluation, since an unwitnessed merge would cause more.
+    They wait as long again afterwards, in which the learner joins the overdue rounds."""
     learner, config = node.learner, node.config
     if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
         return

@@ -177,7 +177,7 @@ class Record:
     tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The tokens of the witnessed merges before this one, as its contributors have signed them."""
     voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
-    """The proof of the last witnessed merge, if this one is lone."""
+    """The proof of the last witnessed merge, if this one is unwitnessed."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """In a run that counts by invite, the synchronizer's clock, since 1970."""
     bystander: Annotated[Contributor | None, OMITTED_IF_EMPTY] = None
@@ -210,7 +210,7 @@ class Record:
 
     @cached_property
     def witnesses(self) -> tuple[Credential, ...]:
-        """The credentials of two signers of different invites. Without them the merge is *lone*."""
+        """The credentials of two signers of different invites; without them, it is unwitnessed."""
         signed = {part.peer for part in self.signers}
         by_invite = {each.invite: each for each in self.credentials if each.peer in signed}
         return tuple(by_invite.values())[:2] if len(by_invite) > 1 else ()
@@ -229,7 +229,7 @@ class Record:
 
     @property
     def tokens_witnessed(self) -> int:
-        """The lineage's tokens that two members have signed. Lone merges add none."""
+        """The lineage's tokens that two members have signed. Unwitnessed merges add none."""
         if self.witnesses:
             return self.tokens_attested
         return self.voucher.subject.tokens_attested if self.voucher else 0
@@ -397,8 +397,8 @@ class Chain:
 
 
 def versions_to_pin(head: Record, snapshots: Iterable[int]) -> range:
-    """Returns the snapshot and the merges that lead to the witnessed merge before the lone `head`.
-    A member that has missed that merge and refuses the lone work can reach it in no other way."""
+    """Returns the snapshot and the merges that lead to the last witnessed merge before `head`.
+    A member that has missed it and refuses the unwitnessed work can reach it in no other way."""
     last = head.voucher.subject.version if head.voucher else 0
     if not last or head.version - last >= RECORDS_KEPT:
         return range(0)

@@ -17,8 +17,8 @@ PATIENCE_S = 60.0
 
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     """Updates whether the learner is stalled; call it after each event. `is_held` says that the
-    learner is made to wait. One that rests must still take in the merges. One that hangs in a
-    score is ended by its daemon."""
+    learner is made to wait. One that rests must still take in the merges. One that hangs in an
+    evaluation is ended by its daemon."""
     rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
     is_scoring = node.learner.scoring_since is not None
     if is_held or rests or is_scoring or _shows_life(node, event):
@@ -38,7 +38,7 @@ def _shows_life(node: CoreState, event: events.Event) -> bool:
 
 
 def _stands_still(node: CoreState) -> bool:
-    """Whether the learner is stalled. In an rl run it may wait for as long as its rollouts take."""
+    """Whether the learner is stalled. In an RL run it may wait for as long as its rollouts take."""
     if not node.learner_alive or node.settling or node.config.rolls_out:
         return False
     step_s = node.standstill.step_s_before if node.standstill.is_stalled else node.step_s

@@ -82,20 +82,20 @@ class RoundOutcome:
 
 @dataclass
 class Trial:
-    """The check of lone work that is under way. Only `ModelCheck` changes it."""
+    """The check of unwitnessed work that is under way. Only `ModelCheck` changes it."""
 
     heads: dict[int, Head] = field(default_factory=dict)
     """For each fragment that is following unchecked work, its head before that work."""
     unchecked: dict[str, Record] = field(default_factory=dict)
     """That work, by digest."""
     awaited: set[int] = field(default_factory=set)
-    """The fragments whose lone work has yet to be fetched."""
+    """The fragments whose unwitnessed work has yet to be fetched."""
     is_put_off: bool = False
     """Whether the check waits for this node's learner, which is paused, idle or starting."""
     refusal: str = ""
-    """Why this node last refused lone work, until it takes that, or a witnessed merge."""
+    """Why this node last refused unwitnessed work, until it takes that or a witnessed merge."""
     refuses_until: float = float("-inf")
-    """Until when heartbeats say that this node refuses some lone work."""
+    """Until when heartbeats say that this node refuses some unwitnessed work."""
 
     @property
     def fragments(self) -> set[int]:
@@ -111,9 +111,9 @@ class LearnerView:
     is_resting: bool = False
     """Whether it has used its `Allowance` or ended its loop, and waits for a merge."""
     scoring_since: float | None = None
-    """When the score began that it has stopped for."""
+    """When the evaluation began that it has stopped for."""
     excused_until: float = float("-inf")
-    """Until when heartbeats say that it scores; see `learner.scoring_changed`."""
+    """Until when heartbeats say that it evaluates; see `learner.scoring_changed`."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     at_loop_end: Totals | None = None

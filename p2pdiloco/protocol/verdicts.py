@@ -1,6 +1,6 @@
 """Keeps the list of the members that are taken to be faulty.
 
-Where several invites are known, an invite has one vote, and its keys are named together.
+Where several invites are known, an invite has one vote, and its keys are flagged together.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,33 +17,33 @@ third of the swarm in every outage, and for every node that has just started."""
 
 
 def update(node: CoreState) -> None:
-    """Names and clears members by the suspicions in recent heartbeats. A proof needs no votes."""
+    """Flags and clears members by the suspicions in recent heartbeats. A proof needs no votes."""
     proven = {peer: each for peer, each in node.faulty.items() if peer in node.proofs}
     heard = node.membership.recent_heartbeats(node.now)
     said = [(m.peer, h.suspicions) for m, h in heard if h.ready and not node.proof_against(m.peer)]
     if not node.config.is_observer:
         said.append((node.me, node.evidence.suspicions))
     views = _views(node, said)
-    named = accusations(views, max(len(views), _num_voters(node))) | proven
-    if named and node.has_several_invites:
-        named = _of_invites(node, named, [node.me, *node.credentials]) | proven
-    for peer in [peer for peer in node.faulty if peer not in named]:
+    flagged = accusations(views, max(len(views), _num_voters(node))) | proven
+    if flagged and node.has_several_invites:
+        flagged = _of_invites(node, flagged, [node.me, *node.credentials]) | proven
+    for peer in [peer for peer in node.faulty if peer not in flagged]:
         if node.is_alive(peer) and not node.is_ending:
             del node.faulty[peer]
             node.note(f"{short_id(peer)} is no longer taken to be faulty")
         elif peer != node.me and peer not in node.membership.members:
             del node.faulty[peer]
-    for peer, accusation in named.items():
-        name(node, peer, accusation)
+    for peer, accusation in flagged.items():
+        flag(node, peer, accusation)
     node.membership.ignored = frozenset(node.faulty)
 
 
-def name_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
-    """Names those of the keys whose invite is named, without waiting for the next count."""
+def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
+    """Flags those of the keys whose invite is flagged, without waiting for the next count."""
     if node.faulty and node.has_several_invites:
         for peer, accusation in _of_invites(node, node.faulty, peers).items():
             if peer not in node.proofs:
-                name(node, peer, accusation)
+                flag(node, peer, accusation)
         node.membership.ignored = frozenset(node.faulty)
 
 
@@ -66,10 +66,10 @@ def _views(
 
 
 def _of_invites(
-    node: CoreState, named: Mapping[PeerId, Accusation], peers: Iterable[PeerId]
+    node: CoreState, flagged: Mapping[PeerId, Accusation], peers: Iterable[PeerId]
 ) -> dict[PeerId, Accusation]:
     """Returns the accusations that reach `peers` through their invites. A proof comes first."""
-    ranked = sorted(named.items(), key=lambda item: bool(item[1].proof))
+    ranked = sorted(flagged.items(), key=lambda item: bool(item[1].proof))
     invites = {node.invite_of(peer): accusation for peer, accusation in ranked}
     return {peer: each for peer in peers if (each := invites.get(node.invite_of(peer)))}
 
@@ -90,8 +90,8 @@ def _num_voters(node: CoreState) -> int:
     return len({_voter_of(node, peer) for peer in voters})
 
 
-def name(node: CoreState, peer: PeerId, accusation: Accusation) -> None:
-    """Marks a member as faulty, and logs that if it is news."""
+def flag(node: CoreState, peer: PeerId, accusation: Accusation) -> None:
+    """Flags a member as faulty, and logs that if it is news."""
     before = node.faulty.get(peer)
     if before is None or before.proof != accusation.proof:
         who = "this node" if peer == node.me else short_id(peer)

@@ -34,10 +34,10 @@ PROTOCOL_VERSION = 1
 PROTOCOL_VERSION_MAX = 9
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
-version 5 has rl with end tokens, chats and tasks of the owner's; version 6 has rates that
+version 5 has RL with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
-version 8 has a common start, a trend in the outer step, and the rules of 0.4; version 9 has the
-rules of 0.5. See `p2pdiloco.features`."""
+version 8 has a common start, an outer EMA, and the rules of 0.4; version 9 has the rules of 0.5.
+See `p2pdiloco.features`."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
@@ -164,9 +164,9 @@ class Heartbeat:
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A digest of an attached script's first batches. Earlier releases ignore it."""
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender is checking lone work. Its heads are those that it has checked."""
+    """Whether the sender is checking unwitnessed work. Its heads are those that it has checked."""
     is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 9 on: whether the sender's learner has stopped for a score, or just had to."""
+    """From protocol 9 on: whether the sender's learner has stopped to evaluate, or just had to."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has trained its share, or ended its loop. Earlier releases ignore it."""
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
@@ -174,7 +174,7 @@ class Heartbeat:
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether a sender that waits for the start could take its first step."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 8 on: whether the sender has lately refused some lone work."""
+    """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The steps of an update that keep the sender's device busy, if more than one."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0

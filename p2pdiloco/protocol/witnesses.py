@@ -4,7 +4,7 @@ In a run that counts by invite, a contributor signs the *subject* of its round: 
 lineage's version and tokens, and the elected synchronizer. A merge with such
 attestations from two invites is *witnessed*. One of the two is honest, so the record proves its
 weight and, by its parent's digest, every record before it. Only its own merge rests on the
-synchronizer's word. Any other merge is *lone*, and adds no weight against a witnessed lineage.
+synchronizer's word. Any other merge is *unwitnessed*, and adds no weight against a witnessed one.
 
 One witness may be a *bystander*: a slow member that signs the subject and contributes nothing, so
 that a fast one need not wait for its step.
@@ -39,7 +39,7 @@ _is_signed = lru_cache(maxsize=CREDENTIALS_KEPT)(credentials.is_signed)
 
 def tokens_attested_after(parent: Record | None, epoch: int) -> int:
     """Returns the witnessed tokens that the next merge's contributors sign. They grow by at least
-    one, so a witnessed merge outweighs a lone sibling. A rollback begins the count anew."""
+    one, so a witnessed merge outweighs an unwitnessed sibling. A rollback resets the count."""
     if parent is None or parent.epoch != epoch:
         return 1
     return parent.tokens_witnessed + (parent.tokens if parent.witnesses else 1)
@@ -68,7 +68,7 @@ def has_witnessed(signer: Signer, config: NodeConfig, subject: str, part: Contri
 
 
 def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
-    """Returns the voucher of a lone merge."""
+    """Returns the voucher of an unwitnessed merge."""
     if parent is None or parent.epoch != epoch:
         return None
     if not parent.witnesses:

@@ -84,7 +84,7 @@ class Backend(Protocol):
         """Cancels a request, which the next step reports. Unknown or finished ids are ignored."""
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        """Overwrites the weights in place, between two steps. Running requests go on: their next
+        """Overwrites the weights in place, between two steps. Running requests continue: their next
         tokens are of the new version, and nothing that the old weights computed is used for them.
 
         Raises ValueError if the weights are of another model.

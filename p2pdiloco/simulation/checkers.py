@@ -235,7 +235,7 @@ class Checkers:
     def _check_named(self, machine: Machine, node: Node) -> None:
         for peer, accusation in () if machine.is_faulty else node.state.faulty.items():
             if peer in self.world.machines and not self._may_be_named(self.world.machines[peer]):
-                raise self.broken(machine.name, f"it names the honest {peer}: {accusation.reason}")
+                raise self.broken(machine.name, f"it flags the honest {peer}: {accusation.reason}")
 
     def _may_be_named(self, machine: Machine) -> bool:
         fellows = (each for each in self.world.machines.values() if each.invite == machine.invite)

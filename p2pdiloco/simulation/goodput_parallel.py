@@ -1,7 +1,7 @@
 """Data parallel under failures: when a job runs, and at what speed.
 
 *Rigid*: a failure stops everybody until the failed slice is replaced and all chips have started
-anew. *Elastic*: a failure stops everybody for a short while, then training goes on with the slices
+anew. *Elastic*: a failure stops everybody for a short while, then training resumes with the slices
 that are left; those that return are taken in later. Both keep the state in the memory of the slices
 that are left, so a failure costs the step under way and the stop, no checkpoint is read. A failure
 during a stop is absorbed by that stop.

@@ -181,9 +181,9 @@ class LearnerModel:
     update_steps: int = 1
     """The batch factor of the updates that are under way."""
     counts_all: bool = False
-    """Whether the counters of kept work go on whole, as in a scaled run."""
+    """Whether the counters of kept work carry over whole, as in a scaled run."""
     steps_max: int | None = None
-    """The steps after which it waits for the merge, in an rl run."""
+    """The steps after which it waits for the merge, in an RL run."""
     tokens_trained: int = 0
     tokens_max: int | None = None
     """The tokens of this process, and the core's limit on them."""
@@ -212,7 +212,7 @@ class LearnerModel:
         self.tokens_trained += num * self.tokens_per_step
 
     def read(self, tokens: int) -> tuple[Span, ...]:
-        """Takes the dealt blocks that hold this many tokens."""
+        """Takes the assigned blocks that hold this many tokens."""
         num = tokens // BLOCK_TOKENS
         spans, self.dealt = sliced(self.dealt, 0, num), sliced(self.dealt, num, size_of(self.dealt))
         self.begun = joined([*self.begun, *spans])[-BEGUN_KEPT:]

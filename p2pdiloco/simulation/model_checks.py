@@ -1,4 +1,4 @@
-"""Simulates the fallback and the scores with which a node checks lone work.
+"""Simulates the fallback and the evaluations with which a node checks unwitnessed work.
 
 The held-out loss is modelled: it falls with the merged tokens, with noise, and is high for good
 once a ruinous merge has gone into the model.
@@ -32,7 +32,7 @@ class ModelChecks:
         self.tokens_while_scoring = 0.0
         """A real learner would not have trained these."""
         self.failing: Counter[PeerId] = Counter()
-        """How many of each machine's next scores fail."""
+        """How many of each machine's next evaluations fail."""
 
     def carry_out(self, machine: Machine, action: actions.CheckAction) -> None:
         world, disk = self.world, machine.disk
@@ -52,7 +52,7 @@ class ModelChecks:
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
 
     def _report(self, machine: Machine, scored: events.ModelScored) -> None:
-        """A hung learner answers nothing, and its score fails when it is restarted."""
+        """A hung learner answers nothing, and its evaluation fails when it is restarted."""
         if machine.learner.is_hung:
             failed = events.ModelScored(None, failure="the learner died")
             self.world.soon(machine, SCORE_S, partial(self._report, machine, failed))

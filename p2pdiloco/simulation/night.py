@@ -28,7 +28,7 @@ OUTAGE_S = (5.0, 120.0)
 """An outage may end within a round, or outlast the run and the others' wait at its end."""
 FACTORS = (2, 5, 20, 100)
 END_S = 900.0
-"""Time allowed from the last fault until the end. A faster lone member may wait for ten minutes."""
+"""Time allowed from the last fault until the end. A faster member alone may wait ten minutes."""
 WATCH_S = 2.0
 
 Schedule = Iterator[tuple[float, faults.Fault]]
@@ -75,7 +75,7 @@ def new_night(
 
 
 def end_night(world: World, limit: float, friends_serve: bool = True) -> None:
-    """Runs until the end, and checks the final models. Friends who finish without the owner go on
+    """Runs until the end, and checks the final models. Friends who finish without the owner keep
     serving theirs, or else switch their machines off."""
     if friends_serve:
         _serve(world)
@@ -136,7 +136,7 @@ def _watch(world: World) -> None:
 
 
 def _serve(world: World) -> None:
-    """Restarts members as the daemon does: to serve the final model, and to train if it goes on."""
+    """Restarts members as the daemon does: to serve the final model, and to train if it resumes."""
     world.at(world.now + WATCH_S, partial(_serve, world))
     for machine in world.machines.values():
         if machine.only_serves and machine.answers and not world.node(machine.name).state.is_ending:

@@ -82,7 +82,7 @@ class Swarm:
     keep_in_flight: float = 0.0
     contributors_max: int = CONTRIBUTORS_MAX
     rolls_out: bool = False
-    """Whether learners wait for the merge after H steps, as in an rl run."""
+    """Whether learners wait for the merge after H steps, as in an RL run."""
     takes_orders: bool = False
     """Protocol 4, which the settings below need. Members leave once they are finished."""
     is_robust: bool = False

@@ -77,7 +77,7 @@ class DataSpec(Section):
     chat_template: str | None = added(None)
     """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
-    """Tokens per sequence of text; the maximum length of a conversation or an rl trajectory."""
+    """Tokens per sequence of text; the maximum length of a conversation or an RL trajectory."""
     long_rows: Literal["truncate", "skip"] = added("truncate")
     """The treatment of a conversation that is longer than sequence_length."""
     image_column: str | None = added(None)

@@ -5,7 +5,7 @@
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
     DIR/run-files/tokenizer/   the tokenizer with its chat template
     DIR/run-files/data/        the held-out shard and the training shards
-    DIR/run-files/task/        the code and the prompts of an rl run with a task of its own
+    DIR/run-files/task/        the code and the prompts of an RL run with a task of its own
 
 The manifest lists each with its digest, and a file has its name only once it is whole and checked.
 With `data.source = "own"`, `data/` holds the member's own shards: not listed, and never served.
@@ -116,6 +116,6 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
 
 
 def first_shard(seed: int, node_key: str, num_shards: int) -> int:
-    """Returns a node's first shard. It goes on with the next index that it holds, in a circle."""
+    """Returns a node's first shard. It continues with the next index that it holds, in a circle."""
     digest = blake2b(f"{seed}/{node_key}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little") % num_shards

@@ -90,11 +90,11 @@ class Footprint(Section):
     """The same with gradient checkpointing."""
     example_tokens_max: int = Field(ge=1)
     base_is_4bit: bool = added(False)
-    """The frozen base comes in 4 bits, so a node loses nothing by holding it that way."""
+    """The checkpoint is a 4-bit base, so a node loses nothing by holding it that way."""
     num_expert_parameters: int = added(0, ge=0)
     """The frozen parameters of experts that can be held in 4 bits."""
     passes: tuple[PassMemory, ...] = added(())
-    """They replace the bytes per token. Runs of images, of rl or before protocol 9 have none."""
+    """They replace the bytes per token. Runs of images, of RL or before protocol 9 have none."""
 
 
 class Manifest(Section):
@@ -108,7 +108,7 @@ class Manifest(Section):
     versions: dict[str, str]
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
     end_tokens: tuple[int, ...] | None = added(None)
-    """The tokens that end an answer in an rl run. None in other runs, and before protocol 5."""
+    """The tokens that end an answer in an RL run. None in other runs, and before protocol 5."""
 
 
 class GenesisSpec(Section):

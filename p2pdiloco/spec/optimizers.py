@@ -41,7 +41,7 @@ class InnerSpec(Section):
     autoscale: bool = added(False)
     """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
     with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
-    has no effect on rl and scripts, or on paced runs before the rules "0.5"."""
+    has no effect on RL and scripts, or on paced runs before the rules "0.5"."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -73,8 +73,8 @@ class OuterSpec(Section):
     momentum: Share = 0.3
     """0 merges by plain steps."""
     trend_decay: Share = added(0.0)
-    """With inner.autoscale, in place of momentum: the decay of a moving mean of the merges, of
-    which each step adds the more, the more members there are. 0 keeps no such mean."""
+    """With inner.autoscale, in place of momentum: the decay of the outer EMA, a moving average of
+    the merges. Each step adds more of it in a larger swarm. 0 keeps none."""
 
     @model_validator(mode="after")
     def _one_momentum(self, info: ValidationInfo) -> Self:

@@ -35,7 +35,7 @@ class RlSpec(Section):
     """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
     every member."""
     code_timeout_s: float = added(10.0, ge=0.1, le=60)
-    """The time in which that code must deal with one answer, or else the trajectory is lost."""
+    """The time in which that code must handle one answer, or else the trajectory is lost."""
     code_memory_mb: int = added(1024, ge=64, le=1 << 20)
     """The memory that its process may take."""
     format: Literal["line", "text", "chat"] | None = added(None)

@@ -40,7 +40,7 @@ ORDERS_PROTOCOL_VERSION = 4
 """The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
 
 POLICY_PROTOCOL_VERSION = 5
-"""The same for an rl run that knows end tokens, or has an adapter or a task of its own."""
+"""The same for an RL run that knows end tokens, or has an adapter or a task of its own."""
 
 STEERING_PROTOCOL_VERSION = 6
 """The same for a run whose rates decay towards its end, that scales its settings, or whose
@@ -50,8 +50,8 @@ INVITES_PROTOCOL_VERSION = 7
 """The same for a run that counts its members by invite."""
 
 COMMON_START_PROTOCOL_VERSION = 8
-"""The same for a run whose members wait for each other before their first step, or that has a
-trend or the rules of 0.4."""
+"""The same for a run whose members wait for each other before their first step, or that has an
+outer EMA or the rules of 0.4."""
 
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9}
 """The protocol that each value of `sync.rules` needs."""
@@ -67,7 +67,7 @@ class RunSpec(Section):
     for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
     differs from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
-    """Seeds the initial weights and every node's data order; in rl under the rules "0.5", also the
+    """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the
     tasks and the sampling."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
@@ -125,7 +125,7 @@ class RunSpec(Section):
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
         if self.inner.batch_divisor > 1 and (self.rl or self.model.module):
-            raise ValueError("inner.batch_divisor is not for rl or scripts; remove the key")
+            raise ValueError("inner.batch_divisor is not for RL or scripts; remove the key")
         return self
 
     @model_validator(mode="after")
@@ -205,7 +205,7 @@ class RunSpec(Section):
     @model_validator(mode="after")
     def _epochs_are_known(self) -> Self:
         if self.end.epochs and not self.shares_data:
-            why = "an rl run has no data" if self.rl else "the size of the members' data is unknown"
+            why = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
             raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
         return self
 
@@ -272,7 +272,7 @@ class RunSpec(Section):
 
     @property
     def plans_rounds(self) -> bool:
-        """Whether the rounds of a quorum follow the links. In rl they do since the rules of 0.4."""
+        """Whether the rounds of a quorum follow the links. In RL they do since the rules of 0.4."""
         is_new_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
         return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
 
@@ -302,7 +302,7 @@ class RunSpec(Section):
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the task, the rules, the batch, the start and the trend need."""
+        """The protocol that the task, the rules, the batch, the start and the outer EMA need."""
         if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
             return RULES_PROTOCOL_VERSIONS["0.5"]
         version = RULES_PROTOCOL_VERSIONS["0.5" if self.traits.has_reference else self.sync.rules]

@@ -22,7 +22,7 @@ class SyncSpec(Section):
     `diloco`: the baseline, in which all learners block and merge at once."""
     adaptive: bool = added(False)
     """Except in diloco: H, tau, the grace window and the density follow the measured links and step
-    times. inner_steps and overlap_steps are then minimums. In rl it needs rules from "0.4", keeps
+    times. inner_steps and overlap_steps are then minimums. In RL it needs rules from "0.4", keeps
     H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
     """For quorum with adaptive: the release whose rules time the rounds.

@@ -36,7 +36,7 @@ class TaskTraits:
     loss_per: str = "token"
     """The loss is in nats per this."""
     accuracy_name: str = "exact match"
-    """What the result and the page call `Score.accuracy`, if a score has one."""
+    """What the result and the page call `Score.accuracy`, if an evaluation has one."""
     accuracy_meaning: str = "answers that the model gives word for word"
     """Completes "the share of the"."""
     is_steered: bool = True
@@ -100,7 +100,7 @@ TRAITS = {
         may_send_zero=True,  # all rollouts may have the same reward
         rolls_out=True,
         grace_least_s=2.0,  # learners are idle, and rollouts take longer
-        why_unscored="an rl run has no held-out loss; the members' pages show the reward",
+        why_unscored="an RL run has no held-out loss; the members' pages show the reward",
     ),
     "script": TaskTraits(
         pipeline_tag=None,

@@ -1,7 +1,7 @@
 """What a run learns. A task is one file here and one line in `registry.TASKS`.
 
-`base.py` says what a task provides: a model, a trainer, a score and an export. Read `text.py` as
-the plainest one, and `rl/` for reinforcement learning.
+`base.py` says what a task provides: a model, a trainer, an evaluation and an export. Read `text.py`
+as the plainest one, and `rl/` for reinforcement learning.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""What a task is: a model, a trainer that makes steps of its batches, a score, and an export.
+"""What a task is: a model, a trainer that steps on its batches, an evaluation, and an export.
 
 The learner process, `check` and `export` know tasks by this interface alone.
 """
@@ -82,7 +82,7 @@ class Task(ABC):
         """Returns the loop that takes this node's inner steps."""
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
-        """Scores a fixed sample of the held-out data, or all of it; None if there is none."""
+        """Evaluates a fixed sample of the held-out data, or all of it; None if there is none."""
         return None
 
     def score_tokens(self) -> int:

@@ -50,7 +50,7 @@ class ChatTask(TextTask):
 
     @cached_property
     def _frame(self) -> str:
-        """The text that the template writes around a lone question, which a reader is spared."""
+        """The text that the template writes around one question, which a reader is spared."""
         question = [{"role": "user", "content": _MARKER}]
         try:
             text = self.tokenizer.apply_chat_template(

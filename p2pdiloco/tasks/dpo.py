@@ -24,7 +24,7 @@ from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask
 
 SCORE_PAIRS = 32
-"""Held-out pairs that a learner scores between two steps: about the work of five batches."""
+"""Held-out pairs that a learner evaluates between two steps: about the work of five batches."""
 
 
 class Preference(Objective):

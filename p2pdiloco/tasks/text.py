@@ -25,7 +25,7 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_sh
 from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
-"""Held-out tokens that a learner scores between two steps: about the work of two steps."""
+"""Held-out tokens that a learner evaluates between two steps: about the work of two steps."""
 SCORE_WINDOWS = 4
 """The same in a run of protocol 1, as windows of each held-out block."""
 OPENING_TOKENS, CONTINUATION_TOKENS = 32, 48

@@ -27,7 +27,7 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_sh
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_BATCHES = 8
-"""Held-out batches that a learner scores between two steps: about the work of three steps."""
+"""Held-out batches that a learner evaluates between two steps: about the work of three steps."""
 
 
 class VisionTask(Task):

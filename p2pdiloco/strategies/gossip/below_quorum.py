@@ -1,8 +1,8 @@
 """Mixes the learners' values by gossip while the swarm is below its quorum.
 
 Nothing is committed below the quorum, and nothing is made up: anchors, momenta and lineage stay as
-they are, counters go on, and every token stays pending. Only the learners' own values move towards
-each other, a fragment after each H steps, so that members do not drift apart while they wait:
+they are, counters are kept, and every token stays pending. Only the learners' own values move
+towards each other, a fragment after each H steps, so that waiting members do not drift apart:
 
     TAKING      a copy of the learner's values is taken; it steps on
     SWAPPING    partners swap these copies

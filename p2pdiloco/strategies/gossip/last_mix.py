@@ -65,7 +65,7 @@ class LastMix:
         self._repeat()
 
     def abandon(self) -> None:
-        """Abandons the last mix, as the run goes on. A mean under way still takes effect."""
+        """Abandons the last mix, as the run resumes. A mean under way still takes effect."""
         self._swaps = None
 
     def heard(self, sender: PeerId, told: Link) -> None:
@@ -92,7 +92,7 @@ class LastMix:
         if isinstance(event, events.MixFailed) and event.hostile:
             self.node.refuse(event.reason, event.peer)
         swap = self._swaps[event.mix.fragment] if self._swaps else None
-        if swap is None or event.peer not in swap.rounds:  # from before the run went on
+        if swap is None or event.peer not in swap.rounds:  # from before the run resumed
             return
         if isinstance(event, events.MixFailed):
             swap.links.failed(event.peer, sentence(event.reason), event.hostile)

@@ -5,7 +5,7 @@ Factored Gossip DiLoCo (arXiv 2606.22768), per fragment:
     TRAINING    partners swap their starts of the round (Mix1) behind H inner steps
     CUTTING     where there is a Mix2, the learner stands still, and hands out its outer gradient
     MIXING      partners swap outer gradients, until all have or the wait is over
-    FINISHING   the outer step is made; the learner goes on from there with the next round
+    FINISHING   the outer step is made; the learner resumes from there with the next round
 
 `Head.version` is a fragment's round. A round ends when the median learner has done H steps in it,
 and a node behind the median jumps ahead. Partners follow from the membership (`topology.py`), and

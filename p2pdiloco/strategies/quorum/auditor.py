@@ -38,7 +38,7 @@ AUDITS_MAX, DISPUTES_MAX = 2, 4
 WITHHELD, ALONE = 1 / 4, 1 / 12
 """The evidence of one audit that got no input, and of one merge that left everybody out."""
 FADE = 1 / 1000
-"""The evidence that fades with each merge, since a named member gets no turn to refute it."""
+"""The evidence that fades with each merge, since a flagged member gets no turn to refute it."""
 REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
 
 
@@ -152,16 +152,15 @@ class Auditor:
             node.do(DropProof(oldest.digest))
         node.proofs[maker] = record
         invites.learn_maker(node, record)
-        verdicts.name(node, maker, accusation_of(record, flaw))
-        verdicts.name_by_invite(node, [node.me, *node.credentials])
+        verdicts.flag(node, maker, accusation_of(record, flaw))
+        verdicts.flag_by_invite(node, [node.me, *node.credentials])
         for peer in node.membership.audience(node.now, node.rng):
             node.send(peer, Disputed(record))
         self._on_conviction()
 
     def _least_needed(self) -> PeerId:
-        """Returns the key whose proof to drop: the oldest, preferably one that names no further
-        invite. Otherwise a member could push out its proof with the false records of made-up
-        keys."""
+        """Returns the key whose proof to drop: the oldest, preferably one that flags no further
+        invite. Otherwise a member could evict its proof with false records of made-up keys."""
         node, keys = self.node, list(self.node.proofs)
         counts = Counter(map(node.invite_of, keys))
         spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)

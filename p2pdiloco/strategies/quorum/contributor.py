@@ -177,7 +177,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
 
 
 def resume_for_last_step(node: QuorumState) -> None:
-    """At the end of the run, lets the learner go on for as long as a fragment lacks a step."""
+    """At the end of the run, lets the learner continue for as long as a fragment lacks a step."""
     is_wanted = node.is_ending and any(map(node.lacks_last_step, node.registers))
     if node.is_ending and is_wanted != node.takes_last_step:
         node.do(PauseLearner(not is_wanted))

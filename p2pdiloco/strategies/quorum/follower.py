@@ -167,7 +167,7 @@ class Follower(StateFetcher):
     def _admitted(
         self, register: QuorumRegister, page: events.RecordsFetched
     ) -> tuple[Record, ...] | None:
-        """Cuts off lone work that may not be followed yet; None if the rest is of no use."""
+        """Cuts off unwitnessed work that may not be followed yet; None if the rest is of no use."""
         records, reason = self.check.admitted(register, page)
         if len(records) == len(page.records):
             return page.records
@@ -345,7 +345,7 @@ class Follower(StateFetcher):
             node.refuse("a record of a state that its merge does not lead to", record.synchronizer)
             if node.config.is_robust:  # every follower finds this by itself
                 flaw = "its payload does not lead to its state"
-                verdicts.name(node, record.synchronizer, accusation_of(record, flaw))
+                verdicts.flag(node, record.synchronizer, accusation_of(record, flaw))
         else:
             register.doubted = record.digest
             node.refuse("this node's own state had diverged")
@@ -353,8 +353,7 @@ class Follower(StateFetcher):
 
 
 def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
-    """Returns the first version of `chain` that `lineage` replaces, as far back as its records
-    show."""
+    """Returns the first version of `chain` that `lineage` replaces, as far as its records show."""
     common = chain.common_version(lineage)
     return max(chain.base + 1, lineage[0].version if common is None else common + 1)
 

@@ -17,7 +17,7 @@ from p2pdiloco.strategies.quorum.speeds import is_unbounded
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 LISTEN_S = 10.0
-"""A newcomer listens for other members this long before it takes one's lone work from that one."""
+"""A newcomer listens for others this long before it takes unwitnessed work from its maker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class LoneWork:
 
 
 def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
-    """Returns the lone work at the end of a donor's records, if some of it is new to this node."""
+    """Returns the unwitnessed work at the end of a donor's records, if some is new to this node."""
     if not records:
         return None
     head, lineage = records[-1], _with_ours(register, records)
@@ -67,9 +67,9 @@ def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list
 
 
 def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> Sequence[Record]:
-    """Returns the records that a node without a model to compare with may follow. It takes lone
-    work as far as another invite's node holds it, and from its maker only if nobody else is
-    there."""
+    """Returns the records that a node without a model to compare with may follow. It takes
+    unwitnessed work as far as another invite's node holds it, and from its maker only if nobody
+    else is there."""
     records, p = page.records, page.fragment
     if not records or _is_trusted(node, records[-1], records):
         return records
@@ -85,7 +85,7 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
 
 
 def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
-    """Whether the head is of other, lighter lone work since the same witnessed merge as ours."""
+    """Whether the head is of other, lighter unwitnessed work after our last witnessed merge."""
     chain = register.chain
     if not (chain and chain.head and is_our_lone_work(node, chain.head)):
         return False
@@ -148,8 +148,8 @@ def _is_checked(node: QuorumState, record: Record) -> bool:
 
 
 def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
-    """Whether lone work begins after this record. Its maker's earlier lone work is counted again,
-    or each check would grant it new slack."""
+    """Whether unwitnessed work begins after this record. Its maker's earlier such work is counted
+    again, or each check would grant it new slack."""
     is_of_another = record.invite != lineage[-1].invite
     return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(node, record))
 

@@ -1,13 +1,13 @@
-"""Adopts another member's lone work on trial, and keeps it if the held-out loss allows.
+"""Adopts another member's unwitnessed work on trial, and keeps it if the held-out loss allows.
 
     IDLE --> PREPARING --> FOLLOWING --> SCORING --> IDLE
-             keeps a fallback,   fetches    scores \\--> RETURNING --> IDLE
-             begins to score it  the work   again       loads the fallback
+             keeps a fallback,   fetches    evaluates \\--> RETURNING --> IDLE
+             and evaluates it    the work   again          loads the fallback
 
-Between the scores the learner trains, but a fragment on trial takes no part in rounds: an
+Between the evaluations the learner trains, but a fragment on trial takes no part in rounds: an
 attestation would vouch for it.
 
-A *rival* is a member that refuses our lone work and has a lighter lineage of its own. Neither of us
+A *rival* is a member that refuses our unwitnessed work and has a lighter lineage. Neither of us
 would ever yield, so we try its lineage in the same way, and keep it if its loss is lower.
 """
 
@@ -27,19 +27,19 @@ from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
 
 RISE_MAX = 0.1
-"""Lone work may raise the held-out loss by this share, in all trials together."""
+"""Unwitnessed work may raise the held-out loss by this share, in all trials together."""
 RISE_MAX_OWN_DATA = 1.0
 """The same with members' own data, where a night on one's makes the model worse on the others'."""
 LOSS_FLOOR = 0.2
 """The smallest loss by which a rise is divided, since the relative noise of less is large."""
 BRIEF_S = 30.0
-"""The shortest lone work, or two periods, that is worth a trial to members that can merge with each
-other. Otherwise one member could keep all the others in trials."""
+"""The shortest unwitnessed work, or two periods, that is worth a trial to members that can merge
+with each other. Otherwise one member could keep all the others in trials."""
 FOLLOW_S = (60.0, 1800.0)
-"""Lone work may take as long to fetch as it took to make, within these bounds."""
+"""Unwitnessed work may take as long to fetch as it took to make, within these bounds."""
 RESCORE_S = 5.0
 SCORE_TRIES = 12
-"""A node whose learner fails to score so many times takes the work unchecked, and says so."""
+"""After this many failed evaluations a node takes the work unchecked, and says so."""
 LEARNER_S = 600.0
 """The same after this long without a learner at the run's end. Until then the check is put off."""
 OBSERVER_S, OBSERVER_DUTY = 30.0, 0.1
@@ -76,7 +76,7 @@ class ModelCheck:
         self._is_kept: bool | None = None
         self._is_scoring = False
         self._fetches_early = True
-        """Whether the fetch overlaps the first score. If that fails, the trial starts over."""
+        """Whether the fetch overlaps the first evaluation. If that fails, the trial starts over."""
         self._score_at: float | None = None
         self._num_failures = self._epoch = 0
         self._before: events.ModelScored | None = None
@@ -92,7 +92,7 @@ class ModelCheck:
         self._rivals_tried = Backoff(REFUSED_S, STRIKE_MAX_S)
         self._contested: list[QuorumRegister] = []
         self._given_up: dict[int, Head] = {}
-        """By fragment, our lone work that has given way to a rival's."""
+        """By fragment, our unwitnessed work that has given way to a rival's."""
 
     @property
     def is_busy(self) -> bool:
@@ -113,7 +113,7 @@ class ModelCheck:
         if node.proof_against(node.me):  # it will never witness what it follows
             return records, ""
         if register.chain is None or register.index in node.going_back:
-            reason = "its lone work is not known to have passed a check"
+            reason = "its unwitnessed work is not known to have passed a check"
             return lone_work.for_newcomer(node, page, self._started_at), reason
         work = lone_work.find(node, register, records)
         if work is None or not register.gains_from(records[-1].weight):
@@ -134,26 +134,26 @@ class ModelCheck:
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
     def _why_rival_stands(self, register: QuorumRegister, page: events.RecordsFetched) -> str:
-        """Returns why the trial of a rival's lone work, or its verdict, rules out the records."""
+        """Returns why the trial of a rival's work, or its verdict, rules out the records."""
         node, head = self.node, page.records[-1] if page.records else None
         if self.rival and register.revert:
             is_lone = page.peer == self.rival and lone_work.find(node, register, page.records)
             is_level = head and head.weight[:2] == head_of(register.chain).weight[:2]
-            return "" if is_lone and is_level else "another member's lone work is being tried"
+            return "" if is_lone and is_level else "another member's unwitnessed work is on trial"
         given_up = (self._trial.heads if self.rival else self._given_up).get(register.index)
         if head and given_up and page.peer not in (node.me, node.end.sealed_by):
             is_ours = lone_work.is_our_lone_work(node, head)
             if is_ours and head.weight[:2] == given_up.weight[:2]:
-                return "it holds lone work that this node has given up"
+                return "it holds unwitnessed work that this node has given up"
         return ""
 
     def _why_refused(self, register: QuorumRegister, work: LoneWork) -> str:
         node = self.node
         if work.flaw:
-            self._show_refusal(f"the lone work of invite {work.invite[:8]}", work.flaw)
-            return f"its lone work is refused: {work.flaw}"
+            self._show_refusal(f"the unwitnessed work of invite {work.invite[:8]}", work.flaw)
+            return f"its unwitnessed work is refused: {work.flaw}"
         if not (self.rival or node.refused_work.over(PeerId(work.invite), node.now)):
-            return "its lone work has failed the check"
+            return "its unwitnessed work has failed the check"
         period_s = node.times.inner_steps * node.pace_s()
         is_new = register.index not in self._trial.heads and not work.has_lapsed_witness
         is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
@@ -173,9 +173,9 @@ class ModelCheck:
     def _take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
         """Adds the work to a trial, which it begins if need be. Returns whether to fetch it now."""
         if self.node.going_back:
-            return False  # half of the model would be no fallback, and no score to compare with
+            return False  # half of the model would be no fallback, and no loss to compare with
         if self.stage is Stage.IDLE and self._is_scoring:
-            return False  # the score of an earlier trial would pass for this one's
+            return False  # the loss of an earlier trial would pass for this one's
         if self.stage is Stage.IDLE:
             self._begin()
         if self.stage is Stage.RETURNING or not self._joins(PeerId(work.invite)):
@@ -244,7 +244,7 @@ class ModelCheck:
         has_moved = any(digest in self._trial.unchecked for digest in event.digests)
         if self.stage is Stage.FOLLOWING and (event.failure or has_moved):
             self._fetches_early = False
-            self._return("the model before the lone work could not be scored")
+            self._return("the model before the unwitnessed work could not be evaluated")
         elif event.failure:
             self._failed_to_score(event.failure)
         elif self.stage is not Stage.SCORING:
@@ -252,7 +252,7 @@ class ModelCheck:
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
             self._score_at = node.now
         elif self._before and self._before.precision != event.precision:
-            self._return("the model before the lone work was scored in another precision")
+            self._return("the model before the unwitnessed work was evaluated in another precision")
         else:
             self._judge(event.loss)
 
@@ -310,7 +310,7 @@ class ModelCheck:
         self.node.do(KeepFallback())
 
     def _hold_the_rest(self) -> None:
-        """Keeps unfetched fragments out of rounds, since a merge would outweigh their lone work."""
+        """Keeps unfetched fragments out of rounds, as a merge would outweigh the work on trial."""
         for register in self.node.registers:
             if register.index not in self._fetched and self.node.better_heads(register):
                 self._trial.awaited.add(register.index)
@@ -327,13 +327,13 @@ class ModelCheck:
             self.stage, self._following_since = Stage.FOLLOWING, node.now
             self._fetched, self._num_failures = set(), 0
             for register in self._contested if self.rival else ():
-                self._revert(register, 1, "the lone work of a member that refuses ours is tried")
+                self._revert(register, 1, "the work of a member that refuses ours is on trial")
             while self._donors:
                 fragment, donor = self._donors.popitem()
                 self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
-        """Goes on to the second score once all is fetched, as a mix of ages scores badly."""
+        """Begins the second evaluation once all is fetched, as a mix of ages has a high loss."""
         node = self.node
         waited_s = node.now - self._following_since
         lacking = (r for r in node.registers if r.index not in self._fetched)
@@ -350,15 +350,15 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """How long the bootstrap peer follows before it scores; 0 once the makers have gone."""
+        """How long the bootstrap peer follows before it evaluates; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._makers)
         interval_s = max(OBSERVER_S, self._budgeted_s or self._score_s / OBSERVER_DUTY)
         return interval_s if is_growing else 0.0
 
     @property
     def _budgeted_s(self) -> float:
-        """The interval that a lent learner allows. A fragment's first lone merge may come at any
-        time in it, so it adds to the time for fetching."""
+        """The interval that a lent learner allows. A fragment's first unwitnessed merge may come at
+        any time in it, so it adds to the time for fetching."""
         return self._last_score.interval_s if self.node.config.features.allows_for_scores else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
@@ -395,9 +395,9 @@ class ModelCheck:
     def _give_up(self, failure: str) -> None:
         self._score_at = None
         if self.rival:
-            self._return(f"the other member's lone work could not be scored: {sentence(failure)}")
+            self._return(f"the other member's work could not be evaluated: {sentence(failure)}")
             return
-        self.node.note(f"lone work is taken without a check of its loss: {sentence(failure)}")
+        self.node.note(f"unwitnessed work is taken without a loss check: {sentence(failure)}")
         if self.stage is Stage.SCORING:
             self._end()
 
@@ -405,7 +405,7 @@ class ModelCheck:
         """Keeps or refuses the work, given the loss with it."""
         before = self._before.loss if self._before else None
         if self.rival and (before is None or after is None or not after < before):
-            self._return("the other member's lone work is no better than ours")
+            self._return("the other member's unwitnessed work is no better than ours")
             return
         if before is None or after is None or not math.isfinite(before):
             self._trial.refusal = ""
@@ -424,7 +424,7 @@ class ModelCheck:
             self._end()
         else:
             self._refuse(losses)
-            self._return("lone work has failed its check")
+            self._return("unwitnessed work has failed its check")
 
     def _return(self, reason: str) -> None:
         self.stage, self._reason = Stage.RETURNING, reason
@@ -446,7 +446,8 @@ class ModelCheck:
 
     @property
     def _work(self) -> str:
-        return f"the lone work of invite {' and '.join(invite[:8] for invite in self._makers)}"
+        invites = " and ".join(invite[:8] for invite in self._makers)
+        return f"the unwitnessed work of invite {invites}"
 
     def _go_back(self) -> None:
         for register in self._on_trial:

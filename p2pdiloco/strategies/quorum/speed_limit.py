@@ -1,4 +1,4 @@
-"""Rests the learner, and defers a lone merge, so that all of an honest member's tokens count.
+"""Rests the learner, and defers an unwitnessed merge, so that all honest tokens count.
 
 Tokens beyond the bounds of `merge_limits.py` and `speeds.py` would enter the model uncounted, and
 the run would train past its end. They are still discounted in a run without an end, and where the
@@ -15,7 +15,7 @@ from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumSt
 from p2pdiloco.strategies.quorum.trust import is_lone
 
 SHARE_AT_RISK = 1 / 20
-"""The learner goes on beside an offered contribution for at most this share of the run. If that
+"""The learner continues beside an offered contribution for at most this share of the run. If that
 round fails, the next has more tokens than it can count."""
 UNCOUNTED_SHARE = 0.01
 """The share of the run that a member merges uncounted before it defers. A speed that few merges

@@ -1,4 +1,4 @@
-"""Bounds the tokens of lone work by its maker's speed.
+"""Bounds the tokens of unwitnessed work by its maker's speed.
 
 That speed is *witnessed*: it follows from the member's tokens in merges that others timed. Nothing
 tells a machine that has become faster from a false claim, so an honest one waits until its tokens
@@ -18,12 +18,12 @@ from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.state import CoreState
 
 SPEED_HEADROOM = 2.0
-"""Lone work counts up to this multiple of the witnessed speed. Alone, a learner has no rounds to
-wait for and may have its machine to itself."""
+"""Unwitnessed work counts up to this multiple of the witnessed speed. Alone, a learner has no
+rounds to wait for and may have its machine to itself."""
 OWN_SHARE = 0.8
 """The share of that which a member counts at most, since others may have seen other merges."""
 CLOCK_SLACK_S = 10.0
-"""Members' clocks may differ by this much. A larger error delays the adoption of lone work."""
+"""Members' clocks may differ by this much. A larger error delays adopting unwitnessed work."""
 UNSEEN_AFTER_S = 600.0
 """A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
 `STEPS_RATIO_MAX` times as fast: it may be the first with a GPU. A liar can choose to stay unseen,
@@ -33,7 +33,7 @@ FIRST_PERIOD_S = 10.0
 
 
 class Base(NamedTuple):
-    """The counts of the last merge before some lone work."""
+    """The counts of the last merge before some unwitnessed work."""
 
     tokens: int
     tokens_total: int
@@ -94,8 +94,8 @@ class Speeds:
         self.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
 
     def began_s(self, node: CoreState, first: Record, maker: str) -> float:
-        """Returns the earliest time of the lone work that begins with `first`. If its maker has led
-        nearly all merges of that fragment, the others tell the time and the speeds."""
+        """Returns the earliest time of the unwitnessed work that begins with `first`. If its maker
+        has led nearly all merges of that fragment, the others tell the time and the speeds."""
         if (first.fragment, maker) in self.made_at_s and self.tokens_per_s:
             return self.made_at_s[first.fragment, maker]
         for register in node.registers:
@@ -133,7 +133,7 @@ class Speeds:
         return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"
 
     def allowance(self, node: CoreState, chain: Chain) -> int | None:
-        """Returns how many tokens our next lone merge may count, if there is a limit."""
+        """Returns how many tokens our next unwitnessed merge may count, if there is a limit."""
         if is_unbounded(node, node.config.credential):
             return None
         own, records = node.invite_of(node.me), chain.records
@@ -153,7 +153,7 @@ class Speeds:
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Base | None:
-        """Returns the last merge before the lone work; None until another member has led one."""
+        """Returns the last merge before the unwitnessed work; None until another has led one."""
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 

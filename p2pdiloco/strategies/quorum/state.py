@@ -24,7 +24,7 @@ from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
 REST_MAX_S = 300.0
-"""In an rl run, stragglers get at most this long after the median learner is done."""
+"""In an RL run, stragglers get at most this long after the median learner is done."""
 AT_ONCE_MAX = 250
 """Up to this many members, a membership change affects the election at once."""
 DRAWINGS_KEPT = 4
@@ -51,14 +51,14 @@ DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model: the contribution, the copies
 of the merge, and audits."""
 REFUSED_S = 60.0
-"""After a failed check, a member's lone work is refused for this long, doubled each time."""
+"""After a failed check, a member's unwitnessed work is refused for this long, doubled each time."""
 
 QuorumRegister = FragmentProgress[Round]
 
 
 @dataclass
 class Deferral:
-    """A lone merge of so many tokens that waits until they count; see `speed_limit.py`."""
+    """An unwitnessed merge of so many tokens that waits until they count; see `speed_limit.py`."""
 
     parent: str
     tokens: int
@@ -83,13 +83,13 @@ class QuorumState(CoreState):
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     takes_last_step: bool = False
     refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
-    """The invites whose lone work has failed its check here."""
+    """The invites whose unwitnessed work has failed its check here."""
     speeds: Speeds = field(default_factory=Speeds)
     deferrals: dict[int, Deferral] = field(default_factory=dict)
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
     work_s: float = 0.0
-    """In an rl run: the time from our receipt of a version until its round opened, last time."""
+    """In an RL run: the time from our receipt of a version until its round opened, last time."""
 
     @cached_property
     def trust(self) -> OpenTrust:
@@ -252,7 +252,7 @@ class QuorumState(CoreState):
         return is_awake and self.cooled_down(peer)
 
     def may_contribute(self, peer: PeerId) -> bool:
-        """Whether to invite the peer. One that is named without proof is, to be screened again."""
+        """Whether to invite the peer. One flagged without proof is, to be screened again."""
         return self.strikes.over(peer, self.now) and not self.proof_against(peer)
 
     def is_closed(self, register: QuorumRegister) -> bool:

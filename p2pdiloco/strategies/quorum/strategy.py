@@ -224,7 +224,7 @@ class QuorumStrategy(Strategy):
     def describe(self, peers: str, activity: str) -> str:
         state = self.state
         if state.stands_aside:
-            return f"Standing aside for {ASIDE_S / 60:.0f} minutes; the run goes on with {peers}."
+            return f"Standing aside for {ASIDE_S / 60:.0f} minutes; the run continues with {peers}."
         if state.lacks_quorum:
             return (
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "

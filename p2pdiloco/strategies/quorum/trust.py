@@ -124,7 +124,7 @@ class RobustTrust(OpenTrust):
 
 
 class InviteTrust(RobustTrust):
-    """Also has merges witnessed by two invites, and bounds the tokens of our lone ones."""
+    """Also has merges witnessed by two invites, and bounds the tokens of unwitnessed ones."""
 
     def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
         chain = self.node.registers[fragment].chain

@@ -7,10 +7,10 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 TURNS_SEEN = 16
 """A member that made more than half of so many merges leads only where we elect it too."""
 PATIENCE_MAX_S = 600.0
-"""The longest wait for a second member, which is that for one who scores or checks lone work."""
+"""The longest wait for a second member, as for one that evaluates or checks unwitnessed work."""
 OUTAGE_S = 10.0
 """A second member is awaited for this long after its timeout. A gap of a few seconds is common at
-home, and a lone merge would cost the member several held-out scores."""
+home, and an unwitnessed merge would cost the member several evaluations."""
 
 
 def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
@@ -49,7 +49,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
 
 
 def _joining(node: QuorumState) -> list[Heartbeat]:
-    """Returns the members that are not ready yet, whom a first lone merge would cost a check."""
+    """Returns the members that are not ready yet, and would have to check an unwitnessed merge."""
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
     no_witnesses = node.invite_of(node.me), node.config.owner

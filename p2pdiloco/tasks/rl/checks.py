@@ -17,8 +17,8 @@ episodes. The verifier needs the weights of the version, and trusts its own.
 An environment may fail on one machine and not on another, for example by a time limit, and nobody
 is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the
 verifier's own environment fails, the episode is `UNCHECKED` and must not be learnt from. The
-owner's code may also waver, so a refusal that rests on its `result` proves nothing by itself
-(dispatch/disputes.py).
+owner's code may be nondeterministic, so a refusal that rests on its `result` proves nothing by
+itself (dispatch/disputes.py).
 """
 
 import math
@@ -97,7 +97,7 @@ class Verdict:
         return cls(text, position, is_unchecked, is_borderline, evidence, refusal.result)
 
     def excused(self) -> "Verdict":
-        """Returns the verdict for an environment that may waver."""
+        """Returns the verdict for an environment that may be nondeterministic."""
         return replace(self, is_unchecked=True) if self.result else self
 
     @property

@@ -1,4 +1,4 @@
-"""The rl inner loop: one AdamW step of GRPO for each part of a share.
+"""The RL inner loop: one AdamW step of GRPO for each part of a share.
 
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner

@@ -1,4 +1,4 @@
-"""Derives the rules of an rl step from the spec.
+"""Derives the rules of an RL step from the spec.
 
 All nodes derive the same, so none are sent.
 """

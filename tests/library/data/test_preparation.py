@@ -223,7 +223,7 @@ def test_a_lost_hub_is_waited_for_and_then_resumed_from(
     cut_off = (206, {"Content-Length": "999"}, b"{")
     hub.failures["0/1.jsonl"] = [(429, {"Retry-After": "77"}, b""), cut_off]
     hub.failures["1/3.jsonl"] = [(503, {}, b"")] * 15
-    with pytest.raises(UserError, match=r"3\.jsonl cannot be downloaded.*503.*goes on where"):
+    with pytest.raises(UserError, match=r"3\.jsonl cannot be downloaded.*503.*resumes where"):
         prepare(on_hub())
     assert pauses[0] >= 77 and sum(pauses[2:]) >= 300
     hub.sent.clear()

@@ -46,7 +46,7 @@ ROWS = [
 
 
 def plug_in(monkeypatch: pytest.MonkeyPatch, card: str) -> str:
-    """Makes torch describe the card, and returns its device."""
+    """Makes torch describe the GPU, and returns its device."""
     kind, properties = CARDS[card]
     monkeypatch.setattr(torch.version, "hip", "7.2" if "gcnArchName" in properties else None)
     described = SimpleNamespace(**properties)

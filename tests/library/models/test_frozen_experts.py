@@ -1,4 +1,4 @@
-"""Experts in 4 bits, and adapters on them, compute what peft does on plain weights."""
+"""4-bit experts, and adapters on them, compute what peft does on plain weights."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -93,5 +93,5 @@ def test_experts_that_come_packed_one_by_one_are_refused_by_name(tmp_path: Path)
         tensors[name], state = quantize_4bit(tensors[name], quant_type="nf4")
         tensors |= {f"{name}.{key}": t.clone() for key, t in state.as_dict(packed=True).items()}
     save_file(tensors, path, {"format": "pt"})
-    with pytest.raises(UserError, match="experts are in the 4 bits of bitsandbytes"):
+    with pytest.raises(UserError, match="experts are 4-bit bitsandbytes layers"):
         load_skeleton(str(tmp_path), print)

@@ -224,7 +224,7 @@ def test_pairs_differ_between_the_two_mixes() -> None:
     assert rows[0] != rows[1]
 
 
-# -------------------------------------------------------------------- going on without a wait
+# -------------------------------------------------------------------- continuing without a wait
 
 
 @given(st.integers(0, 2**32), st.sampled_from([(1.0, 0.0), (0.5, 0.3), (0.7, 0.9)]))

@@ -1,4 +1,4 @@
-"""The plan of an rl run keeps H, and thins payloads only as far as the links demand."""
+"""The plan of an RL run keeps H, and thins payloads only as far as the links demand."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""One core's part in dealing the data out. A block has ten tokens here."""
+"""One core's part in assigning the data. A block has ten tokens here."""
 
 import random
 from dataclasses import replace

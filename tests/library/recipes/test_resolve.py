@@ -130,7 +130,7 @@ def test_pacing_changes_no_other_setting(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["rl", "script", "script gossip"])
 def test_a_batch_that_is_not_ours_cannot_be_divided(kind: str) -> None:
-    with pytest.raises(UserError, match="batch_divisor is not for rl or scripts"):
+    with pytest.raises(UserError, match="batch_divisor is not for RL or scripts"):
         draft(KINDS[kind] | {"inner.batch_divisor": 4})
 
 

@@ -1,4 +1,4 @@
-"""A score leads to no further scores, and the bootstrap peer keeps to a learner's budget."""
+"""An evaluation leads to no further ones, and the bootstrap peer keeps to a learner's budget."""
 
 from dataclasses import replace
 from itertools import pairwise

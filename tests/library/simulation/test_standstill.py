@@ -1,4 +1,4 @@
-"""A learner that stops stepping, while its node goes on, holds up nobody under any strategy."""
+"""A learner that stops stepping, while its node runs, holds up nobody under any strategy."""
 
 import pytest
 from simulated_swarms import SWARMS

@@ -294,7 +294,7 @@ def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, mo
 
 
 def test_a_member_takes_the_witnessed_merge_before_the_work_that_it_refuses(monkeypatch) -> None:
-    """It has not even heard of that merge, so its own lone work cannot rank with it."""
+    """It has not even heard of that merge, so its own unwitnessed work cannot rank with it."""
     monkeypatch.setattr(validation, "_remember_successor", lambda *_: None)
     world, (heavy, light) = split_pair(WITHOUT, (1.9, 1.0), monkeypatch, misses_merge=True)
     merges = witnessed(world, heavy)

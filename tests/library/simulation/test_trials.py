@@ -102,7 +102,7 @@ def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
 def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "OUTAGE_S", 0.0)  # or a short outage leaves no lone work
+    monkeypatch.setattr(turns, "OUTAGE_S", 0.0)  # or a short outage leaves no unwitnessed work
     assert run_default_trial(seed).model_checks.num_trials
 
 

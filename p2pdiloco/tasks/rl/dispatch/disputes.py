@@ -1,7 +1,7 @@
-"""Tells a faulty machine from an owner's code that wavers.
+"""Tells a faulty machine from an owner's code that is nondeterministic.
 
 Where a peer's result differs from ours, a second process of ours runs the code. If all three are
-alike in kind, that process sides with the peer as often as with us, however often the code wavers.
+alike in kind, that process sides with the peer as often as with us, however often the code varies.
 So each finding adds to a sum that never falls below 0 (Page's CUSUM test, as in tolerance.py), and
 only a machine that is the odd one out again and again reaches the limit.
 

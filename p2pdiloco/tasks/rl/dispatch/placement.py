@@ -14,7 +14,7 @@ is cached, or to a slow replica, only if the trajectory is estimated to end soon
 way a trajectory moves between two turns only.
 
 State is soft. A dispatcher that takes over in mid-step starts from nothing but the step, waits for
-what the workers report to hold, or for `COLLECT_S`, and goes on from the furthest that is known of
+what the workers report to hold, or for `COLLECT_S`, and resumes from the furthest that is known of
 each trajectory; what nobody holds starts over and comes out the same (turns.py). At any time a turn
 counts if it is further than what is known, whoever brings it, so none counts twice.
 """
@@ -228,7 +228,7 @@ class Placement:
         if not trajectory.is_behind(held.turn.turn, held.holding):
             is_mine = worker in (trajectory.worker, trajectory.home)
             if worker is not None and not is_mine and held.holding is not Holding.ENDED:
-                yield Withdraw(worker, held.turn, "the trajectory went on elsewhere")
+                yield Withdraw(worker, held.turn, "the trajectory continued elsewhere")
             return
         if trajectory.worker is not None and worker not in (None, trajectory.worker):
             former = turn_id(self.step, trajectory)

@@ -1,6 +1,6 @@
 """Detects a dispatcher that is alive but dispatches nothing.
 
-A synchronizer is normally skipped when a round is overdue. In an rl run no round is due before the
+A synchronizer is normally skipped when a round is overdue. In an RL run no round is due before the
 learners have shares, so an idle dispatcher would stall the swarm forever.
 """
 

@@ -188,7 +188,7 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """The trajectory is abandoned; its group goes on without it."""
+    """The trajectory is abandoned; its group continues without it."""
 
     trajectory: int
     reason: str

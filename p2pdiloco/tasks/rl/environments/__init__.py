@@ -1,4 +1,4 @@
-"""The interfaces of an rl environment: text in, text out, a final reward.
+"""The interfaces of an RL environment: text in, text out, a final reward.
 
 An `Environment` exchanges text. A `Dialogue` also has messages and tools, and may fail.
 
@@ -25,7 +25,7 @@ SCORES_MAX = 16
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The trajectory goes on with this text."""
+    """The trajectory continues with this text."""
 
     text: str
 
@@ -41,7 +41,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Replied:
-    """The trajectory goes on with these messages, such as the results of tools."""
+    """The trajectory continues with these messages, such as the results of tools."""
 
     messages: Sequence[Message]
 
@@ -98,7 +98,7 @@ class Dialogue(Protocol):
     def step(self, completion: Completion) -> Outcome | Replied | Failed: ...
 
     def truncate(self) -> Ended | Failed:
-        """Scores a trajectory that a limit ends, though the last `step` wanted to go on."""
+        """Scores a trajectory that a limit ends, though the last `step` wanted to continue."""
 
 
 class Task(Protocol):

@@ -80,7 +80,7 @@ def swap(script: Script, peer: PeerId = B) -> None:
 
 
 def finish_rounds(script: Script, *done: actions.Action) -> None:
-    """The learner goes on, and the state is held."""
+    """The learner continues, and the state is held."""
     for action in done:
         if isinstance(action, FinishRound):
             pending = script.node.state.ledger.pending[action.fragment]

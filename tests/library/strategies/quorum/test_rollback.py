@@ -1,4 +1,4 @@
-"""Going on from before a false merge."""
+"""Resuming from before a false merge."""
 
 import pytest
 from protocol_builders import A, B, C, D, Script, attested_record, make_chain, protocol_4

@@ -260,7 +260,7 @@ def test_who_takes_over_goes_on_from_what_is_held() -> None:
     assert after(placement, report(ALICE, load(held=at_alice))) == []
     at_bob = [held(3, 4, Holding.ENDED), held(1, 1, Holding.ACTING)]
     actions = after(placement, report(BOB, load(held=at_bob)))
-    assert Withdraw(BOB, turn(1, 1), "the trajectory went on elsewhere") in actions
+    assert Withdraw(BOB, turn(1, 1), "the trajectory continued elsewhere") in actions
     assert {a.turn for a in actions if isinstance(a, Place)} == {turn(1, 2), turn(4, 0)}
     assert [t.stage.value for t in placement.trajectories] == [
         "generating",
