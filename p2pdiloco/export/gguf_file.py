@@ -96,7 +96,7 @@ def write_gguf(
     warnings = write_modelfile(path, tokenizer, settings, system)
     chat = tokenizer.chat_template and rendered(tokenizer, system, 2)
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
-    return warnings + [TEXT_ALONE] * (config is not model.config)
+    return warnings if config is model.config else [*warnings, TEXT_ALONE]
 
 
 def load_export(source: Path) -> PreTrainedModel:

@@ -39,7 +39,7 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
     pads = is_recurrent(model)
     length = max(2, min(length, LENGTH_MAX))
     shapes = [(1, length), (NUM_ROWS, length), (NUM_ROWS, length // 2)]
-    shapes += [(NUM_ROWS, min(length, PROBE_TOKENS))] * pads
+    shapes += [(NUM_ROWS, min(length, PROBE_TOKENS))] if pads else []
     probe, found = _Probe(model, packs and not pads), []
     for is_half, is_fused in product((False, True), repeat=2):
         with (

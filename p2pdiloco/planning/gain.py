@@ -103,7 +103,7 @@ class GainEstimate:
         if self.num_merges is None:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # the end of a run brings one
-        has = f"about {_rough(merges)} merge{'s' * (merges > 1)} per fragment"
+        has = f"about {_rough(merges)} merge{'s' if merges > 1 else ''} per fragment"
         is_cause = self._strictness > 1 if self.speed_up is None else self.is_dominated
         percent = 100 * self.fastest_share
         dominance = f", since one member does {percent:.0f} % of the work" if is_cause else ""
@@ -146,8 +146,9 @@ def remedies(
     """Returns the remedies for a poor estimate, as part of a sentence."""
     if is_dominated:
         return "invite more or faster members, or train on the fastest machine alone"
-    for_links = "train an adapter, " * could_use_adapter + "use faster uplinks, "
-    return f"make the run longer, {for_links * could_be_links}or train on the fastest machine alone"
+    adapter = "train an adapter, " if could_use_adapter else ""
+    for_links = f"{adapter}use faster uplinks, " if could_be_links else ""
+    return f"make the run longer, {for_links}or train on the fastest machine alone"
 
 
 def rounded_down(speed_up: float) -> str:

@@ -347,7 +347,8 @@ class Machine:
         if not held or self.disk.waiting or fragment in self.rotten:
             return log.offered()
         has_gap = any(v not in log.merges for v in range(since + 1, held.version + 1))
-        return (SnapshotInfo(held.version, held.digest),) * has_gap + log.offered()
+        current = SnapshotInfo(held.version, held.digest)
+        return (current, *log.offered()) if has_gap else log.offered()
 
     def has_merge(self, record: Record) -> bool:
         """Whether the merge's payload is in memory or on disk."""

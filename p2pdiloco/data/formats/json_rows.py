@@ -1,4 +1,7 @@
-"""Reads rows from JSON Lines and from JSON, holding about one row at a time."""
+"""Reads rows from JSON Lines and from JSON, holding about one row at a time.
+
+A top-level value is a row, an array of rows, or a *wrapper* such as {"train": [rows]}.
+"""
 
 import json
 import re
@@ -17,14 +20,15 @@ from p2pdiloco.data.rows import Shapes
 from p2pdiloco.errors import UserError
 
 WHOLE_CHARACTERS_MAX = 1 << 20
-"""An outermost object that is larger is read key by key, because it may wrap all rows."""
+"""A top-level object that is larger is streamed key by key, because it may be a wrapper."""
 
 KEYS_MAX = 1000
 """The most keys of an object that is read key by key, which is slow. No row has as many."""
 
-_BEGINNING = re.compile(
+_JSON_START = re.compile(
     r"""[\s\[]*+\{\s*+("[^"\n]*+"|'\w+')\s*:|\s*+\[\s*+"(\\.|[^"\\\n])*+"\s*+,\s*+\""""
 )
+"""Matches `{"key":`, perhaps inside arrays, or the start of an array of strings."""
 _NOT_BLANK = re.compile(r"[^\s\ufeff]")
 _SPLITS = {"train", "test", "validation", "valid", "val", "dev", "eval"}
 
@@ -32,19 +36,19 @@ _SPLITS = {"train", "test", "validation", "valid", "val", "dev", "eval"}
 def json_format(head: str, ending: str) -> str | None:
     """Returns "JSON Lines" or "JSON" for a text that begins with `head`, or None."""
     lines = list(islice(filter(str.strip, head.split("\n")), 50))
-    are_rows = [_is_row(line) for line in lines]
+    are_json = [_is_json_line(line) for line in lines]
     is_named = ending in (".jsonl", ".ndjson")
-    if not (is_named or ending == ".json" or _BEGINNING.match(head)):
-        is_likely = 2 * sum(are_rows) > len(lines) and ending != ".md"
+    if not (is_named or ending == ".json" or _JSON_START.match(head)):
+        is_likely = 2 * sum(are_json) > len(lines) and ending != ".md"
         return "JSON Lines" if is_likely else None
     # Within one JSON value, two whole objects cannot follow each other without a comma.
-    if len(lines) > 1 and (are_rows[0] or any(a and b for a, b in pairwise(are_rows))):
+    if len(lines) > 1 and (are_json[0] or any(a and b for a, b in pairwise(are_json))):
         return "JSON Lines"
     return "JSON" if head.lstrip().startswith(("{", "[")) else "JSON Lines"
 
 
 class JsonRows:
-    """Finds the rows in one file's values, which are rows, arrays of rows or wrappers of those."""
+    """Finds the rows in one file's top-level values."""
 
     def __init__(self, shapes: Shapes, split: str, report: DataReport, place: str) -> None:
         self._shapes, self._split, self._report, self._place = shapes, split, report, place
@@ -65,7 +69,7 @@ class JsonRows:
         """A syntax error ends the reading, because nothing marks where the next row begins."""
         cursor, number = _Cursor(chunks), 0
         try:
-            for number, row in enumerate(self._values(cursor), 1):
+            for number, row in enumerate(self._rows(cursor), 1):
                 yield f"{self._place}, row {number}", row
         except (ValueError, RecursionError) as error:
             origin = f"{self._place}, line {cursor.line(error)}"
@@ -75,28 +79,30 @@ class JsonRows:
                 raise UserError(f"{origin}: {after}{cause}") from error
             yield origin, RowError(cause)
 
-    def _values(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+    def _rows(self, cursor: "_Cursor") -> Iterator[JsonValue]:
         while first := cursor.peek():
             if first == "[":
-                yield from self._array(cursor)
+                yield from self._rows_of_array(cursor)
             elif first == "{" and not cursor.fits(WHOLE_CHARACTERS_MAX):
-                yield from self._large_object(cursor)
+                yield from self._rows_of_large_object(cursor)
             else:
                 yield from self._unwrap(cursor.value())
             cursor.take(",")
 
-    def _array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
-        if any(is_message(item) and not self._has_shape(item) for item in cursor.first_item()):
+    def _rows_of_array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        """An array of chat messages is one row. In any other, each item is a row."""
+        if any(is_message(item) and not self._is_row(item) for item in cursor.peek_item()):
             yield cursor.value()
         else:
             yield from cursor.items()
 
-    def _large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+    def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        """Like `_unwrap`, but streams a wrapper's lists of rows instead of loading them."""
         num_characters, is_wrapper = 0, False
         fields: dict[str, JsonValue] = {}
         for number, key in enumerate(cursor.members(), 1):
             start = cursor.offset
-            if self._holds_rows(key, cursor.first_item()) and not self._has_shape(fields):
+            if self._is_list_of_rows(key, cursor.peek_item()) and not self._is_row(fields):
                 is_wrapper = True
                 yield from self._in_split(key, cursor.items())
             else:
@@ -106,36 +112,37 @@ class JsonRows:
                 raise RowTooLargeError(TOO_LARGE)
             if number > KEYS_MAX:
                 raise RowError(f"an object has more than {KEYS_MAX:,} keys; put rows in an array")
-        if not is_wrapper or self._has_shape(fields):
+        if not is_wrapper or self._is_row(fields):
             yield from self._unwrap(fields)
         else:
-            self._note_beside(list(fields))
+            self._report_unused(list(fields))
 
     def _unwrap(self, value: JsonValue) -> Iterable[JsonValue]:
-        if isinstance(value, list) and value and self._has_shape(value[0]):
+        """Returns the rows of a parsed array or wrapper. Any other value is itself the row."""
+        if isinstance(value, list) and value and self._is_row(value[0]):
             return [value] if is_message(value[0]) else value
-        if not isinstance(value, dict) or self._has_shape(value):
+        if not isinstance(value, dict) or self._is_row(value):
             return [value]
         lists = {
             key: self._in_split(key, items)
             for key, items in value.items()
-            if isinstance(items, list) and self._holds_rows(key, items)
+            if isinstance(items, list) and self._is_list_of_rows(key, items)
         }
         if not lists:
             return [value]
-        self._note_beside([key for key in value if key not in lists])
+        self._report_unused([key for key in value if key not in lists])
         return chain(*lists.values())
 
-    def _note_beside(self, keys: list[str]) -> None:
+    def _report_unused(self, keys: list[str]) -> None:
         if keys:
             names = shown(", ".join(keys)[:200])
             self._report.skip(f"keys beside the list of rows ({names})", self._place)
 
-    def _holds_rows(self, key: str, items: list[JsonValue]) -> bool:
+    def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
         if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
             return False
         is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
-        return is_table or key in ("data", "texts", *_SPLITS) or self._has_shape(items[0])
+        return is_table or key in ("data", "texts", *_SPLITS) or self._is_row(items[0])
 
     def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
         for number, item in enumerate(items, 1):
@@ -145,7 +152,8 @@ class JsonRows:
                 place = f"{self._place}, row {number} of {shown(key)}"
                 self._report.skip(f'not part of data.split "{self._split}"', place)
 
-    def _has_shape(self, value: JsonValue) -> bool:
+    def _is_row(self, value: JsonValue) -> bool:
+        """Whether it is an object with columns that make a row."""
         return isinstance(value, dict) and bool(self._shapes.matching(value))
 
 
@@ -154,7 +162,7 @@ class _Cursor:
 
     def __init__(self, chunks: Iterable[str]) -> None:
         self._chunks = iter(chunks)
-        self._text, self._index = "", 0
+        self._buffer, self._index = "", 0
         self._dropped_characters, self._dropped_lines = 0, 0
 
     @property
@@ -163,12 +171,12 @@ class _Cursor:
 
     def line(self, error: Exception) -> int:
         index = error.pos if isinstance(error, json.JSONDecodeError) else self._index
-        return self._dropped_lines + self._text.count("\n", 0, index) + 1
+        return self._dropped_lines + self._buffer.count("\n", 0, index) + 1
 
     def peek(self) -> str:
         """Moves to the next character that is not blank and returns it, or "" at the end."""
-        while not (found := _NOT_BLANK.search(self._text, self._index)):
-            self._index = len(self._text)
+        while not (found := _NOT_BLANK.search(self._buffer, self._index)):
+            self._index = len(self._buffer)
             if not self._read_more():
                 return ""
         self._index = found.start()
@@ -189,33 +197,34 @@ class _Cursor:
         return value
 
     def items(self) -> Iterator[JsonValue]:
-        return (self.value() for _ in self._between("[", "]"))
+        return (self.value() for _ in self._elements("[", "]"))
 
     def members(self) -> Iterator[str]:
         """Yields the keys of an object. The caller reads each value."""
-        for _ in self._between("{", "}"):
+        for _ in self._elements("{", "}"):
             if self.peek() != '"':
                 self._expect('"')
             key = str(self.value())
             self._expect(":")
             yield key
 
-    def first_item(self) -> list[JsonValue]:
-        """Returns the first item, if an array that has one comes next, and stays before it."""
+    def peek_item(self) -> list[JsonValue]:
+        """Returns [first item] of the array that comes next, or else []. It consumes nothing."""
         if not self.take("["):
             return []
         parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)
-        self._hold("[" + self._text[self._index :])
+        self._reset_buffer("[" + self._buffer[self._index :])
         self._dropped_characters -= 1
         return [parsed[0]] if parsed else []
 
-    def _hold(self, text: str) -> None:
+    def _reset_buffer(self, text: str) -> None:
         """Drops what has been read, and continues at the beginning of `text`."""
         self._dropped_characters += self._index
-        self._dropped_lines += self._text.count("\n", 0, self._index)
-        self._text, self._index = text, 0
+        self._dropped_lines += self._buffer.count("\n", 0, self._index)
+        self._buffer, self._index = text, 0
 
-    def _between(self, opening: str, closing: str) -> Iterator[None]:
+    def _elements(self, opening: str, closing: str) -> Iterator[None]:
+        """Consumes brackets and commas, and yields before each element for the caller to read."""
         self._expect(opening)
         while not self.take(closing):
             yield
@@ -225,20 +234,20 @@ class _Cursor:
     def _expect(self, character: str) -> None:
         if not self.take(character):
             problem = f"Expecting '{character}'" if self.peek() else "it ends too early"
-            raise json.JSONDecodeError(problem, self._text, self._index)
+            raise json.JSONDecodeError(problem, self._buffer, self._index)
 
     def _parse(self, characters_max: int) -> tuple[JsonValue, int] | None:
         """Returns the next value and its end, or None if it is longer than `characters_max`."""
         self.peek()
         while True:
-            is_over = len(self._text) - self._index > characters_max
-            # Near the end of what is held, a number, word or escape may have been cut in two.
-            safe_end = len(self._text) - 16
+            is_too_long = len(self._buffer) - self._index > characters_max
+            # Near the end of the buffer, a number, word or escape may have been cut in two.
+            safe_end = len(self._buffer) - 16
             try:
-                value, end = JSON_DECODER.raw_decode(self._text, self._index)
+                value, end = JSON_DECODER.raw_decode(self._buffer, self._index)
             except json.JSONDecodeError as error:
                 is_cut = error.pos >= safe_end or error.msg.startswith("Unterminated")
-                if is_cut and is_over:
+                if is_cut and is_too_long:
                     return None
                 if not (is_cut and self._read_more()):
                     raise
@@ -249,17 +258,17 @@ class _Cursor:
                     return value, end
 
     def _read_more(self) -> bool:
-        """Doubles what is held, so that parsing a long value again and again stays linear."""
-        parts, missing = [], len(self._text) - self._index
+        """Doubles the buffer, so that parsing a long value again and again stays linear."""
+        parts, missing = [], len(self._buffer) - self._index
         while missing >= 0 and (chunk := next(self._chunks, None)) is not None:
             parts.append(chunk)
             missing -= len(chunk)
         if parts:
-            self._hold("".join([self._text[self._index :], *parts]))
+            self._reset_buffer("".join([self._buffer[self._index :], *parts]))
         return bool(parts)
 
 
-def _is_row(line: str) -> bool:
+def _is_json_line(line: str) -> bool:
     try:
         return "{" in line and isinstance(parse_json(line, "the line"), dict | list)
     except RowError:

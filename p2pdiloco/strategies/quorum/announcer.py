@@ -1,12 +1,12 @@
 """Spreads a merge, so that the synchronizer uploads few copies of it.
 
-A member fetches the payload from the first node that tells it of the record. In a large swarm every
-holder tells a few random members. In a small one the synchronizer tells all at once, unless their
-downloads would queue on its uplink. Then every holder tells one member at a time, and the number of
-holders doubles with each copy.
+A member fetches the payload from the first node that announces the record to it, by one of:
 
-If there is a spreader, the synchronizer tells only that peer, which then tells and serves all
-others. The synchronizer tells those whose heartbeats still lack the merge after a while.
+    spreader   a peer with a fast uplink serves all; the synchronizer serves those that it misses
+    gossip     in a large swarm, every holder announces to a few random members
+    direct     in a small one, the synchronizer announces to all at once
+    tree       if that would queue on its uplink, every holder announces to one member at a time,
+               so the holders double with each copy
 """
 
 import hashlib
@@ -19,9 +19,9 @@ from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
-COPY_SHORT_S = 0.25
-"""The upload time under which the synchronizer serves all itself, as no relay would be faster."""
-COPIES_AT_ONCE = 4
+TREE_THRESHOLD_S = 0.25
+"""A merge whose upload takes longer goes down a tree. For a smaller one, direct is as fast."""
+DIRECT_RECEIVERS = 4
 """Above this many receivers, the threshold for a tree broadcast falls in proportion."""
 COPY_WAIT_MAX_S = 8.0
 """The longest wait between two announcements, in case an uplink was measured wrongly."""
@@ -31,7 +31,9 @@ synchronizer's link carries other bodies too."""
 
 
 @dataclass(slots=True)
-class _Announcement:
+class _TreeBroadcast:
+    """Our part in a tree broadcast. The last of `pending_peers` is told at `next_at`."""
+
     record: Record
     pending_peers: list[PeerId]
     next_at: float
@@ -51,14 +53,14 @@ class _Handover:
 class Announcer:
     def __init__(self, node: QuorumState):
         self.node = node
-        self._under_way: dict[int, _Announcement] = {}
+        self._trees: dict[int, _TreeBroadcast] = {}
         self._handovers: dict[int, _Handover] = {}
         self._routed: dict[int, Committed] = {}
         """By fragment, the last message that came with a route."""
 
     @property
     def deadline(self) -> float | None:
-        return min((each.next_at for each in self._under_way.values()), default=None)
+        return min((each.next_at for each in self._trees.values()), default=None)
 
     def committed(self, sender: PeerId, message: Committed) -> None:
         """Notes the route of a record, for when its merge has been applied."""
@@ -72,7 +74,7 @@ class Announcer:
         if source == node.me and (spreader := spreader_for(node, node.uplink_of(node.me))):
             self._hand_over(record, spreader)
         elif routed is None or routed.record != record:
-            self._tell(record, source)
+            self._broadcast(record, source)
         elif routed.route == "pass_on":
             for member in node.membership.alive(node.now):
                 if member.peer != record.synchronizer:
@@ -101,41 +103,45 @@ class Announcer:
         due_at = node.now + wait_s + 3 * record.payload_bytes / node.uplink_of(node.me)
         self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)
 
-    def _tell(self, record: Record, source: PeerId) -> None:
-        node, is_ours = self.node, source == self.node.me
-        is_small = node.membership.tells_all(node.now)
-        in_turns = is_small and self._copy_s(record, record.synchronizer) > self._short_copy_s()
-        if is_small and not (is_ours or in_turns):
-            return
-        audience = node.membership.audience(node.now, node.rng)
-        pending = [peer for peer in audience if peer not in (source, record.synchronizer)]
-        if not in_turns:
-            for peer in pending:
-                node.send(peer, Committed(record))
-            return
-        # The synchronizer begins with the fastest member, and the others at the opposite end.
-        pending = [peer for peer in pending if node.is_alive(peer)]
-        pending.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=not is_ours)
-        if node.config.features.tree_broadcast:
-            first = [peer for peer in self._children(record) if peer in pending]
-            pending = [peer for peer in pending if peer not in first] + first[::-1]
-        if pending:
-            self._under_way[record.fragment] = _Announcement(record, pending, node.now)
-
-    def _short_copy_s(self) -> float:
+    def _broadcast(self, record: Record, source: PeerId) -> None:
         node = self.node
-        crowding = len(node.membership.alive(node.now)) / COPIES_AT_ONCE
-        return COPY_SHORT_S / (max(1.0, crowding) if node.config.features.tree_broadcast else 1.0)
+        is_small = node.membership.tells_all(node.now)
+        if is_small and self._copy_s(record, record.synchronizer) > self._tree_threshold_s():
+            self._start_tree(record, source)
+        elif not is_small or source == node.me:  # gossip, or direct
+            for peer in self._receivers(record, source):
+                node.send(peer, Committed(record))
+
+    def _receivers(self, record: Record, source: PeerId) -> list[PeerId]:
+        audience = self.node.membership.audience(self.node.now, self.node.rng)
+        return [peer for peer in audience if peer not in (source, record.synchronizer)]
+
+    def _start_tree(self, record: Record, source: PeerId) -> None:
+        node = self.node
+        pending = [peer for peer in self._receivers(record, source) if node.is_alive(peer)]
+        # The synchronizer begins with the fastest member, and other holders with the slowest.
+        pending.sort(key=lambda peer: (node.uplink_of(peer), peer), reverse=source != node.me)
+        if node.config.features.tree_broadcast:
+            children = [peer for peer in self._children(record) if peer in pending]
+            pending = [peer for peer in pending if peer not in children] + children[::-1]
+        if pending:
+            self._trees[record.fragment] = _TreeBroadcast(record, pending, node.now)
+
+    def _tree_threshold_s(self) -> float:
+        node = self.node
+        if not node.config.features.tree_broadcast:
+            return TREE_THRESHOLD_S
+        return TREE_THRESHOLD_S / max(1.0, len(node.membership.alive(node.now)) / DIRECT_RECEIVERS)
 
     def _children(self, record: Record) -> list[PeerId]:
         """Returns whom we serve in a binomial tree, so that no two holders tell the same member.
-        Fast uplinks are near its root, and contributors get the merge before onlookers."""
+        Fast uplinks are near its root, and contributors get the merge before the others."""
         node = self.node
 
         def rank(peer: PeerId) -> tuple[bool, float, bool, bytes]:
             speed = weight(mb_s) if (mb_s := node.uplink_of(peer) / 1e6) else 0.0
-            lot = hashlib.sha256(f"{peer}/{record.digest}".encode()).digest()
-            return peer != record.synchronizer, -speed, not record.tokens_of(peer), lot
+            tie_break = hashlib.sha256(f"{peer}/{record.digest}".encode()).digest()
+            return peer != record.synchronizer, -speed, not record.tokens_of(peer), tie_break
 
         alive = (member.peer for member in node.membership.alive(node.now))
         order = sorted({record.synchronizer, node.me, *alive}, key=rank)
@@ -144,14 +150,16 @@ class Announcer:
         return [order[each] for each in places if each < len(order)]
 
     def poll(self) -> None:
+        """Announces to each tree's next peer, once the previous one has had time to download."""
         node = self.node
-        for fragment, each in list(self._under_way.items()):
-            while each.pending_peers and node.now >= each.next_at:
-                node.send(each.pending_peers.pop(), Committed(each.record))
-                each.next_at = node.now + self._copy_s(each.record, node.me)
-            if not each.pending_peers:
-                del self._under_way[fragment]
+        for fragment, tree in list(self._trees.items()):
+            while tree.pending_peers and node.now >= tree.next_at:
+                node.send(tree.pending_peers.pop(), Committed(tree.record))
+                tree.next_at = node.now + self._copy_s(tree.record, node.me)
+            if not tree.pending_peers:
+                del self._trees[fragment]
 
     def _copy_s(self, record: Record, sender: PeerId) -> float:
+        """Returns the sender's time to upload one copy of the merge; 0 if that is unknown."""
         uplink = self.node.uplink_of(sender) if self.node.config.adaptive else 0.0
         return min(record.payload_bytes / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
