@@ -3,7 +3,7 @@
 Factored Gossip DiLoCo (arXiv 2606.22768) watches the Jensen-Shannon distance between the workers'
 output distributions on a fixed probe batch, which foretells loss spikes where the distance of
 parameters does not (`predictions.prediction_distance`). For several workers it is the mean over all
-pairs. The paper's exact averaging was unavailable; pairs are our choice, since a pair is what two
+pairs. Pairs are our choice, and may differ from the paper's averaging: a pair is what two
 nodes that have just exchanged parameters can measure.
 
 Shapes: B sequences, S tokens, N = B S positions, V vocabulary.

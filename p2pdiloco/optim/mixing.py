@@ -13,7 +13,7 @@ it is added to is an average of starts. Either mix may be absent (the identity) 
 partners. Momentum is never averaged: the paper saw periodic loss spikes from that. If Mix2 is the
 exact average of all, every theta_i is the same, Mix1 has nothing to do, and the round is DiLoCo.
 
-The paper's listing (its appendix A) was unavailable; this form follows from its text and its bound
+This form is not checked against the paper's appendix A; it follows from its text and its bound
 on disagreement (`disagreement_limit`). How a failed partner counts is our choice: as the identity,
 see `strategies/gossip/topology.py`.
 

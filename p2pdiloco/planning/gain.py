@@ -1,11 +1,8 @@
 """Estimates whether a swarm will beat its fastest member.
 
-That depends on how often it exchanges each value. In `benchmarks.worth`, four equal members barely
-beat one machine in a run with 46 merges, in which an uplink could carry 125 bits per trained
-parameter. The limits below lie under that, and are rough: no shorter run was measured.
-
-For an adapter since the rules of 0.4 there is a forecast of the speed-up instead, which was fitted
-to the fine-tuning cells of that benchmark.
+That depends on how often it exchanges each value, so a run needs enough merges and uplink per
+parameter. Both limits are rough, and lie below the shortest run of `benchmarks.worth`. An adapter
+since the rules of 0.4 gets a forecast of the speed-up instead, fitted to that benchmark.
 """
 
 import math

@@ -2,7 +2,7 @@
 
 The spec has the settings of one machine alone. The mean of n learners has the signal of one and
 1/n of the variance, so the swarm can step further, and a learner's own unmerged work says less
-about where the swarm goes. The exponents were tuned with `benchmarks.worth`.
+about where the swarm goes. The exponents are tuned with `benchmarks.worth`.
 
 Every replica computes the outer step to the same bits, so these are sums, products and square
 roots only, which IEEE 754 defines exactly.
@@ -90,7 +90,7 @@ def rated_batches(batches: float, run_steps: float) -> float:
 
 def rate_factor(batch_factor: float, members: float, run_steps: float = math.inf) -> float:
     """Returns the factor on the inner learning rates, rounded so that it seldom changes. The rates
-    were tuned for `STEPS_PER_RUN` steps or more."""
+    are tuned for `STEPS_PER_RUN` steps or more."""
     shortness = min(SHORTNESS_MAX, max(1.0, STEPS_PER_RUN / max(1.0, run_steps)))
     return round(
         math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25), 1

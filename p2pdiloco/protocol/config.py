@@ -68,7 +68,7 @@ class NodeConfig:
     batch_steps: int = 1
     """The steps into which the spec's batch is divided."""
     pretrains: bool = False
-    """Whether the run trains a new language model. Its rates alone were tuned on long runs."""
+    """Whether the run trains a new language model. Its rates alone are tuned for long runs."""
     wants_credit: bool = False
     credential: Credential | None = None
     """This node's credential, which a run that counts by invite needs."""

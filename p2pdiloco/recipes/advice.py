@@ -10,7 +10,7 @@ from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec
 from p2pdiloco.strategies.gossip.settings import follows_links
 
 HARMFUL_RATE_FACTOR = 3
-"""Full fine-tuning was clearly worse at this multiple of its rate."""
+"""Full fine-tuning is clearly worse at this multiple of its rate."""
 
 DIFFERENCES_SHOWN_MAX = 5
 """More would not be read."""

@@ -1,6 +1,6 @@
 """The inner optimizer and learning rates that suit a model's width.
 
-docs/measurements.md says what was measured, and what is extrapolated.
+docs/measurements.md says what is measured, and what is extrapolated.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ ratio Muon doubles the time of a step on a CPU, and needs about half as many."""
 LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
 TUNED_WIDTH = 576
-"""The two rates were tuned at this width, and fall in proportion beyond it. At 4096, the width of
+"""The two rates are tuned at this width, and fall in proportion beyond it. At 4096, the width of
 models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5."""
 
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128

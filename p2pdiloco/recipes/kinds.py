@@ -90,7 +90,7 @@ def scaled() -> Recipe:
 
 def unscaled(base: Recipe) -> Recipe:
     """A variant for runs whose batch and rates cannot follow the period. Its constants do not
-    depend on the swarm's size, and were tuned on small models."""
+    depend on the swarm's size, and are tuned for small models."""
     recipe = base | {"inner.autoscale": False, "sync.keep_in_flight": 0.75}
     if base["sync.wire"] != "sparse":
         return recipe

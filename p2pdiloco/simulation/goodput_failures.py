@@ -3,7 +3,7 @@
 Chips fail independently, each once per `interruption_s` in the mean, so a cluster of N chips sees a
 Poisson process of rate N / interruption_s (Decoupled DiLoCo: MTBF = MTBI / N).
 Delays are exponentiated-Weibull, as the paper says; it prints neither means nor shapes. The means
-below were calibrated once against its Table 1, all rows together, see
+below are calibrated against its Table 1, all rows together, see
 `benchmarks/results/goodput.md`; the shapes are ours and hardly matter, since goodput depends on the
 means alone wherever a failure during a stop is absorbed by that stop.
 """

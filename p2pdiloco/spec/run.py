@@ -328,7 +328,7 @@ class RunSpec(Section):
 
     @property
     def has_forecast(self) -> bool:
-        """Whether the run is of the kind to which the forecast of a speed-up was fitted."""
+        """Whether the run is of the kind to which the forecast of a speed-up is fitted."""
         is_thin = self.sync.is_sparse and self.features.fits_payloads
         return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
 

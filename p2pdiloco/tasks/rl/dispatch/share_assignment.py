@@ -15,7 +15,7 @@ from p2pdiloco.protocol.ids import PeerId
 RETRY_S = 2.0
 """The delay before a failed share is offered again."""
 ORPHANED_S = 15.0
-"""An absent member keeps its share for this long: home links have had outages of this length."""
+"""An absent member keeps its share for this long: home links have outages of this length."""
 REFUSING_S = 60.0
 """A live member that accepts nothing for this long gets no groups in this step."""
 
