@@ -140,7 +140,7 @@ class Discovery:
                 stored = await self.announce(roles)
                 offset = await self.clock_offset()
             except OSError as error:  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
-                log.warning("cannot renew our record in the DHT: %s", error or "no answer in time")
+                log.warning("cannot renew our record in the DHT: %s", str(error) or "timed out")
             else:
                 problem = offset and offset.problem()
                 if problem and problem != said:

@@ -101,7 +101,7 @@ async def discover(
             if offset and (problem := offset.problem()):
                 logger.warning("%s", problem)
         except Expected as error:
-            logger.warning("discovery: %s", error or "no answer from the DHT")
+            logger.warning("discovery: %s", str(error) or "no answer from the DHT in time")
         shell.post(events.PeersFound(members, credentials))
         looked_at = now()
         while not await is_set_within(look_again, pause_s):

@@ -85,6 +85,29 @@ def test_addresses_that_a_full_disk_refused_are_kept_once_there_is_room(
     run_virtual(scenario())
 
 
+def test_a_timeout_of_the_dht_is_logged_with_its_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Silent(OneMember):
+        async def announce(self, roles: Sequence[str]) -> bool:
+            raise TimeoutError
+
+    monkeypatch.setattr(periodic, "Discovery", Silent)
+
+    async def scenario() -> None:
+        async with open_storage(tmp_path) as storage:
+            host, shell = cast(Host, QuietHost()), cast(NodeShell, DeafShell())
+            looking = periodic.discover(host, "run", shell, storage, asyncio.Event())
+            task = asyncio.create_task(looking)
+            await asyncio.sleep(1)
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+
+    run_virtual(scenario())
+    assert "discovery: no answer from the DHT in time" in caplog.messages
+
+
 def looks_in_100_s(
     shell: DeafShell, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> list[events.Event]:
