@@ -35,7 +35,7 @@ from p2pdiloco.spec.genesis import Manifest, RunFile
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 BATCH = 4
-LOOK_S = 0.25
+POLL_S = 0.25
 FETCH_S = 5.0
 
 
@@ -118,10 +118,10 @@ def times_read(directory: Path, case: Case, is_dealt: bool = True, seed: int = 0
         first = [(0.0, i) for i in range(len(case.speeds)) if i not in case.late]
         for share, index in (*first, *case.changes):
             while len(seen) < share * total:
-                await swarm.train(LOOK_S)
+                await swarm.train(POLL_S)
             await toggle(index)
         while len(seen) < total:
-            await swarm.train(LOOK_S)
+            await swarm.train(POLL_S)
 
     swarm.play(scenario)
     counts = Counter(seen[:total])

@@ -19,7 +19,7 @@ from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco_daemon.doctor.comparisons import weights_of
 
 FIRST_PEER = "first peer"
-LOOK_S = 0.25
+POLL_S = 0.25
 TIME_SHARE_MAX = 3.0
 """A swarm that has not ended after this multiple of its time has failed."""
 SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
@@ -102,7 +102,7 @@ async def until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dic
     while name not in nodes.shells or not nodes.shells[name].finished.is_set():
         if now() > TIME_SHARE_MAX * allowed_s + 300:
             raise RuntimeError(f"the run has not ended after {now():.0f} s")
-        await nodes.train(LOOK_S)
+        await nodes.train(POLL_S)
         state = nodes.shells[name].node.state
         if state.heads != heads:
             heads, changed_at = state.heads, now()

@@ -17,7 +17,7 @@ from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.promises import FragmentSight, Sight
 from p2pdiloco_daemon.status.view import JsonObject
 
-LOOK_EVERY_S = 0.25
+POLL_S = 0.25
 
 WAITING_S_MAX = 3.0
 WAITING_SHARE_MAX = 0.1
@@ -101,7 +101,7 @@ class Watch:
         """Until it is cancelled, or something is broken."""
         while True:
             await self.look()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
     async def _look(self, node: Node) -> Look | None:
         life, disturbances, at = node.lives, node.disturbances, time.monotonic()
@@ -170,7 +170,7 @@ class Watch:
         while wrong := self._not_healed(since, await self.look()):
             if time.monotonic() - started > within_s:
                 raise Broken(f"{within_s:.0f} s after the last fault: {wrong}")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
         return time.monotonic() - started
 
     async def moves_on(self, since: Mapping[str, Look], within_s: float) -> float:
@@ -184,7 +184,7 @@ class Watch:
                 return time.monotonic() - started
             if time.monotonic() - started > within_s:
                 raise Broken(f"{within_s:.0f} s after the last fault: {wrong}")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
     def _not_healed(self, since: Mapping[str, Look], looks: Mapping[str, Look]) -> Promise:
         names = list(self.swarm.nodes)
@@ -211,7 +211,7 @@ class Watch:
                 return sights
             if time.monotonic() > deadline:
                 raise Broken(f"{within_s:.0f} s after they were asked to settle: {wrong}")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
 
 def sight(name: str, look: Look) -> Sight:

@@ -28,7 +28,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
 NUM_CATEGORIES, TRAIN_STRIDE, TEST_STRIDE = 10, 8, 4
-LOOK_S, TIMEOUT_S = 0.5, 3600.0
+POLL_S, TIMEOUT_S = 0.5, 3600.0
 
 
 class Look(NamedTuple):
@@ -111,7 +111,7 @@ def _watch(members: Mapping[str, PagedDaemon]) -> dict[str, list[Look]]:
                 looks[name].append(Look(time.monotonic(), *totals))
         if time.monotonic() > deadline or any(each.process.poll() for each in members.values()):
             raise RuntimeError("\n".join(each.words() for each in members.values()))
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     return looks
 
 

@@ -27,7 +27,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
 from p2pdiloco_daemon.storage.order_file import empty_log
 
-LOOK_S = 10.0
+POLL_S = 10.0
 DOWNLOAD_BYTES = 9 << 29
 """4.5 GiB."""
 DOWNLOAD_S = 1700.0
@@ -51,7 +51,7 @@ def soak(homes: Homes, minutes: float) -> dict[str, Any]:
                 apart.append(round(elapsed_s))
             if len(memory) % 30 == 0:
                 print(round(elapsed_s), memory[-1], apart, homes.tokens("merged"), flush=True)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
     is_together = all(node.sees(len(nodes)) for node in nodes)
     settle_on_one_lineage(nodes)
     sixth = max(1, len(memory) // 6)

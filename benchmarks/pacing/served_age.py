@@ -32,7 +32,7 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 
-LOOK_S, PAUSE_S = 0.25, 1.0
+POLL_S, PAUSE_S = 0.25, 1.0
 QUESTION = {"prompt": "What is 17 + 25?", "max_tokens": 4, "seed": 0}
 
 
@@ -80,12 +80,12 @@ def _watch(owner: Owner, seconds: float) -> JsonObject:
     owner.until("its worker", lambda status: (status["rollouts"] or {}).get("state") == "serving")
     looks = [Look(time.monotonic(), 0, 0.0)]
     while not looks[-1].merges:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         looks.append(_look(owner))
     with ThreadPoolExecutor(1) as client:
         asking = client.submit(_ask_until, owner, time.monotonic() + seconds)
         while not asking.done():
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             looks.append(_look(owner))
     answers = [answer for answer in asking.result() if answer]
     return {

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.attach.stray_changes import StrayChanges
 from p2pdiloco_daemon.attach.unmerged import Unmerged
 from p2pdiloco_daemon.preflight.merge_costs import adapts
 
-LOOK_PERIOD_S = 0.2
+POLL_S = 0.2
 """The interval between reads of the loss, which wait for the device."""
 
 SERVE_PERIOD_S = 0.1
@@ -286,7 +286,7 @@ class Swarm:
         leader = self._membership.leader
         assert leader
         if (now := time.monotonic()) >= self._look_at:
-            self._look_at = now + LOOK_PERIOD_S
+            self._look_at = now + POLL_S
             self._look()
         last = self._steps.last if self._steps else None
         rate = last.param_groups[0].get("lr") if last else None

@@ -34,6 +34,7 @@ class Attempt:
     address: str
     stage: Stage
     failure: str | None = None
+    is_refused: bool = False
 
     @property
     def peer(self) -> str:
@@ -65,7 +66,7 @@ def _dial(address: str) -> Attempt:
         found = within(TIMEOUT_S, look_up)
     except (OSError, ValueError) as error:
         return Attempt(address, Stage.LOOKUP, _reason(error))
-    failure = None
+    first: OSError | None = None
     for family, kind, _, _, target in found[:IPS_MAX]:
         try:
             with socket.socket(family, kind) as connection:
@@ -73,8 +74,9 @@ def _dial(address: str) -> Attempt:
                 connection.connect(target)
             return Attempt(address, Stage.CONNECTION)
         except OSError as error:
-            failure = failure or _reason(error)
-    return Attempt(address, Stage.CONNECTION, failure)
+            first = first or error
+    failure = _reason(first) if first else None
+    return Attempt(address, Stage.CONNECTION, failure, isinstance(first, ConnectionRefusedError))
 
 
 def _reason(error: Exception) -> str:

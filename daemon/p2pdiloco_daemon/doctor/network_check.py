@@ -66,7 +66,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
         return "check this machine's connection, and ask the owner whether the name is still right"
     if best.stage is Stage.HANDSHAKE:
         return "another program has that port, or the bootstrap peer hangs: tell the owner"
-    is_refused = any("refused" in (each.failure or "") for each in attempts)
+    is_refused = any(each.is_refused for each in attempts)
     restart = "ask the owner to start `p2pdiloco bootstrap` again"
     is_here = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
     if all(_PRIVATE.match(each.address) for each in attempts) and not (is_here and is_refused):

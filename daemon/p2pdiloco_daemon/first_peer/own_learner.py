@@ -74,7 +74,7 @@ class OwnLearner:
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
         """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
         loop = asyncio.get_running_loop()
-        expected_until = loop.time() + RETURN_S * is_expected
+        expected_until = loop.time() + (RETURN_S if is_expected else 0)
         while True:
             self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
             if not concluded.is_set():

@@ -31,8 +31,8 @@ from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
 
-LOOK_PERIOD_S = 1.0
-STOPPED_LOOKS_MAX = 30
+POLL_S = 1.0
+STOPPED_POLLS_MAX = 30
 """A rank that is found stopped in this many checks in a row is given up. Checks are counted, not
 seconds, so that a machine may sleep."""
 
@@ -102,7 +102,7 @@ class _Watch(threading.Thread):
     def run(self) -> None:
         while True:
             fds = [rank.stderr_fd for rank in self._ranks]
-            readable = select.select(fds, [], [], LOOK_PERIOD_S)[0]
+            readable = select.select(fds, [], [], POLL_S)[0]
             with self._ending:
                 for rank in self._ranks:
                     if not readable:
@@ -122,8 +122,8 @@ class _Watch(threading.Thread):
         status = psutil.Process(rank.pid).status()
         is_stopped = status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
         rank.num_stopped_looks = rank.num_stopped_looks + 1 if is_stopped else 0
-        if rank.num_stopped_looks >= STOPPED_LOOKS_MAX:
-            seconds = STOPPED_LOOKS_MAX * LOOK_PERIOD_S
+        if rank.num_stopped_looks >= STOPPED_POLLS_MAX:
+            seconds = STOPPED_POLLS_MAX * POLL_S
             self._exit(
                 f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_stderr_line()}", 1
             )

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from p2pdiloco_daemon.limits import sensors
 from p2pdiloco_daemon.system import wsl
 
-LOOK_S = 5.0
+POLL_S = 5.0
 GRANT_S = 30.0
 """A call over D-Bus gives up after 25 s."""
 
@@ -54,8 +54,8 @@ async def _keep_awake(why: str, is_wanted: Callable[[], bool]) -> None:
             if await is_due():
                 async with _sleep_lock(why) as holder:
                     while holder.returncode is None and await is_due():  # noqa: ASYNC110 (a sensor)
-                        await asyncio.sleep(LOOK_S)
-            await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S)
     except OSError as error:
         logger.info("this machine cannot be kept awake (%s); if it sleeps, turn that off", error)
 

@@ -23,7 +23,7 @@ from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.view import Status
 
-LOOK_S = 1.0
+POLL_S = 1.0
 LIMITED_SAVE_S = 5.0
 UNLIMITED_SAVE_S = 60.0
 """The seconds of traffic count that a `kill -9` may lose, with a traffic limit and without."""
@@ -166,7 +166,7 @@ class Controller:
 
     async def _keep_looking(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             time.tzset()
             async with self._changed:
                 if not self.limits.runs_on_battery:

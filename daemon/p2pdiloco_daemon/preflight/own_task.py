@@ -79,7 +79,8 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
         _require_same(case, one, other)
     rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]
     if not rewards:
-        raise UserError(f"rl.code fails in a trial: for each of {len(cases)} answers {NO_REWARD}")
+        cause = f"for each of {len(cases)} answers {NO_REWARD.reason}"
+        raise UserError(f"rl.code fails in a trial: {cause}")
     return CodeFacts(
         name=code.name,
         digest=code.digest,
@@ -244,7 +245,7 @@ def _play(task: OwnTask, case: _Case) -> list[object]:
         played.append(
             dialogue.truncate() if len(played) > TRIAL_TURNS else dialogue.step(completion)
         )
-    if isinstance(last, Failed) and last.reason != NO_REWARD:
+    if isinstance(last, Failed) and last is not NO_REWARD:
         raise UserError(
             f"rl.code fails on the answer {_shown(completion)} to the prompt "
             f"{dialogue.prompt!r:.200}:\n  {last.reason}\nit must cope with any answer"

@@ -363,9 +363,9 @@ def _cut_off(facts: Facts) -> Finding | None:
 
 
 def _waiting_for_learner(facts: Facts) -> Finding | None:
-    go_on = "goes on" if facts.num_ready == 1 else "go on"
-    others = f"{plural(facts.num_ready, 'other node')} {go_on} meanwhile."
-    others *= bool(facts.num_ready and not facts.awaited)
+    verb = "continues" if facts.num_ready == 1 else "continue"
+    meanwhile = f"{plural(facts.num_ready, 'other node')} {verb} meanwhile."
+    others = meanwhile if facts.num_ready and not facts.awaited else ""
     if facts.why_detached is not None:
         return Finding.of(
             Cause.NO_SCRIPT,

@@ -181,7 +181,8 @@ def test_disk(facts: dict[str, object], needed: int | None, level: Level, words:
 def test_a_silent_first_peer_stops_a_newcomer_but_no_member(
     host: str, stage: Stage, failure: str, words: str
 ) -> None:
-    report = VisitReport(attempts=(Attempt(f"{host}/tcp/1/p2p/First", stage, failure),))
+    attempt = Attempt(f"{host}/tcp/1/p2p/First", stage, failure, is_refused=failure == "refused")
+    report = VisitReport(attempts=(attempt,))
     says(line("first peer", NEWCOMER, report), PROBLEM, words)
     says(line("first peer", MEMBER, report), WARNING, words)
     assert {each.level for each in network.network_findings(MEMBER, report)[1:]} == {SKIPPED}

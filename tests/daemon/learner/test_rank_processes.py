@@ -14,7 +14,7 @@ LEARNER = """
 import os, signal, sys, threading
 from p2pdiloco_daemon.learner import rank_processes
 
-rank_processes.LOOK_PERIOD_S = 0.01
+rank_processes.POLL_S = 0.01
 rank_processes.CAUSE_S = 0.5
 started = os.pipe()
 

@@ -30,7 +30,7 @@ asyncio.run(main())
 @pytest.fixture
 def lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file that has the tool's command line for as long as the tool's command runs."""
-    monkeypatch.setattr(awake, "LOOK_S", 0.01)
+    monkeypatch.setattr(awake, "POLL_S", 0.01)
     monkeypatch.setattr(sensors, "is_on_battery", lambda: None)
     monkeypatch.setattr(platform, "release", lambda: "6.1.0")
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
@@ -113,7 +113,7 @@ def test_a_lock_that_cannot_be_had_is_mentioned_once(
     async def scenario() -> None:
         async with keeping_awake("Testing"):
             await until(lambda: caplog.messages)
-            await asyncio.sleep(10 * awake.LOOK_S)
+            await asyncio.sleep(10 * awake.POLL_S)
 
     asyncio.run(scenario())
     [message] = caplog.messages

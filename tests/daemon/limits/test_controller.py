@@ -31,7 +31,7 @@ PATIENCE_S = 60.0
 
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(controller, "LOOK_S", 0.01)
+    monkeypatch.setattr(controller, "POLL_S", 0.01)
 
 
 def started(directory: Path) -> Controller:

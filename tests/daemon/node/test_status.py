@@ -353,7 +353,7 @@ def test_a_script_may_be_away_report_no_loss_and_pause(tmp_path: Path) -> None:
         status = reporter.status()
         assert status.sentence == (
             "Waiting for a script: call p2pdiloco.attach in it. The script has ended. "
-            "1 other node goes on meanwhile."
+            "1 other node continues meanwhile."
         )
         assert status.learner == replace(
             view.Learner(), state="detached", is_script=True, step_s=status.learner.step_s

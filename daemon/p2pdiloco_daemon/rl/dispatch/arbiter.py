@@ -1,7 +1,7 @@
-"""Decides who is at fault where the owner's code gives other results here than at a peer.
+"""Decides who is at fault when the owner's code gives one result here and another at a peer.
 
-Such an episode is never learnt from. Whether anybody is blamed depends on a second opinion, from
-the daemon's own process of the code (`disputes.py` has the rule).
+Such an episode is never learnt from. The daemon reruns the code in a process of its own, and this
+second opinion is the evidence that `disputes.py` adds up until somebody is blamed.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from p2pdiloco.tasks.rl.dispatch.disputes import Disputes, Finding
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 
 QUEUED_S = 5.0
-"""A second opinion that would wait longer is left out, so that slow code delays no step."""
+"""A second opinion that would wait longer is skipped, so that slow code delays no step."""
 _TOO_OFTEN = "its results differ from ours far more often than the run's code differs from itself"
 
 Recheck = Callable[[bytes], Awaitable[Sequence[Verdict]]]
@@ -34,7 +34,7 @@ class Arbiter:
         self._has_agreed = False
         """Whether the code has ever given a peer's result here."""
 
-    async def weigh(
+    async def resolve_dispute(
         self,
         peer: PeerId,
         data: bytes,
@@ -42,19 +42,20 @@ class Arbiter:
         *,
         ended: bool,
         recheck: Recheck | None,
-        asks_again: bool = True,
+        may_rerun: bool = True,
     ) -> Verdict:
-        """Returns the verdict that holds, given the worker's. A failure that the peer reports is
-        doubted only with a `recheck`: a dispatcher passes on those of others. Without `asks_again`
-        there is no second opinion."""
-        if not verdict.result and (verdict.refusal or not ended):
+        """Reruns a disputed episode, and decides who is at fault. Returns the final verdict in
+        place of the local worker's `verdict`. A failure that the peer reports is disputed only with
+        a `recheck`, since a dispatcher merely forwards the failures of others."""
+        is_disputed = bool(verdict.result)  # set only if our code disagrees with the episode
+        if not is_disputed and (verdict.refusal or not ended):
             return verdict
         episode = await asyncio.to_thread(unpack, data)
-        if verdict.result:
-            second = await self._second_opinion(episode, ended) if asks_again else None
-            finding = self._on_dispute(verdict, second)
+        if is_disputed:
+            second = await self._second_opinion(episode, ended) if may_rerun else None
+            finding = self._compare(verdict, second)
         elif episode.has_failed:
-            finding = await self._on_failure(episode, recheck) if recheck else None
+            finding = await self._rerun_failure(episode, recheck) if recheck else None
         else:
             finding, self._has_agreed = Finding.AGREES, True
         subject = episode.step, (verdict.is_invalid and verdict.result) or episode.tokens
@@ -67,19 +68,19 @@ class Arbiter:
         self._step_aside(f"the run's code fails here and not at other members: {verdict.result}")
         return verdict
 
-    def _on_dispute(self, first: Verdict, second: Verdict | None) -> Finding | None:
-        if second is None:  # Code that has never run here does not merely waver.
+    def _compare(self, first: Verdict, second: Verdict | None) -> Finding | None:
+        if second is None:  # If the code never succeeded here, blame this node.
             return Finding.FAILS_HERE if first.is_unchecked and not self._has_agreed else None
         if first.is_unchecked:
             return Finding.FAILS_HERE if second.is_unchecked else Finding.WAVERS
         return Finding.PEER_DIFFERS if second.result == first.result else Finding.WAVERS
 
-    async def _on_failure(self, episode: Episode, recheck: Recheck) -> Finding | None:
-        """The worker comes second here, since a failure may take the code's whole time limit."""
+    async def _rerun_failure(self, episode: Episode, recheck: Recheck) -> Finding | None:
+        """Reruns an episode that failed at the peer. The worker runs it only after the daemon has
+        succeeded, since a failure may take the code's whole time limit."""
         scored = replace(episode, has_failed=False)
-        if (
-            second := await self._second_opinion(scored, ended=True)
-        ) is None or second.is_unchecked:
+        second = await self._second_opinion(scored, ended=True)
+        if second is None or second.is_unchecked:
             return None
         [first] = await recheck(await asyncio.to_thread(pack, scored))
         return Finding.PEER_DIFFERS if first.result == second.result else Finding.WAVERS

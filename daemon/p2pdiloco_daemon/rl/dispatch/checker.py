@@ -13,9 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
-from p2pdiloco_daemon.rl.worker.interface import (
-    RolloutsBusy,
-)
+from p2pdiloco_daemon.rl.worker.interface import RolloutsBusy
 from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
 
 POLICY_WAIT_S = 5.0
@@ -35,7 +33,7 @@ class Checker:
     replayed_share: float
     rng: random.Random
     arbiter: Arbiter | None = None
-    """Only with the owner's code. The built-in environments never waver."""
+    """Only with the owner's code. The built-in environments are deterministic."""
 
     def replaying_all(self) -> "Checker":
         return replace(self, replayed_share=1.0)
@@ -64,14 +62,14 @@ class Checker:
         ended: bool,
         is_generator: bool,
     ) -> Verdict:
-        """Like `verdicts` for one episode, which the arbiter also weighs against its sender."""
+        """Like `verdicts` for one episode, but the arbiter may also blame its sender."""
         found = await self._of_worker(step, [data], (0,) if replays else (), ended)
         if found is None:  # A second opinion would come from the same process as the first.
             [verdict] = await asyncio.to_thread(self._transcripts, step, [data], ended)
             if self.arbiter is None:
                 return verdict
-            return await self.arbiter.weigh(
-                peer, data, verdict, ended=ended, recheck=None, asks_again=False
+            return await self.arbiter.resolve_dispute(
+                peer, data, verdict, ended=ended, recheck=None, may_rerun=False
             )
         if self.arbiter is None:
             return found[0]
@@ -79,8 +77,7 @@ class Checker:
         async def recheck(episode: bytes) -> Sequence[Verdict]:
             return await self.verdicts(step, [episode], (), ended=True)
 
-        weigh = self.arbiter.weigh
-        return await weigh(
+        return await self.arbiter.resolve_dispute(
             peer, data, found[0], ended=ended, recheck=recheck if is_generator else None
         )
 

@@ -40,7 +40,7 @@ from p2pdiloco_daemon.rl.user_code.contents import (
 )
 from p2pdiloco_daemon.rl.user_code.reply_cache import History, ReplyCache
 
-NO_REWARD = "every reward is None"
+NO_REWARD = Failed("every reward is None")
 
 TOLD_AT_ONCE, TELL_EVERY_S = 5, 60.0
 """After the first few failures, the log gets one in this time."""
@@ -196,24 +196,24 @@ class _Dialogue:
 
     def truncate(self) -> Ended | Failed:
         outcome = self._then({"do": "finish"})
-        return outcome if isinstance(outcome, Ended | Failed) else Failed(NO_REWARD)
+        return outcome if isinstance(outcome, Ended | Failed) else NO_REWARD
 
     def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
         self._history = History.of(request, self._history)
         try:
             reply = self._replies.reply_to(self._history)
         except EnvironmentFailed as error:
-            return self._failed(str(error))
+            return self._logged(Failed(str(error)))
         if reply.reply is not None:
             return Observed(reply.reply) if isinstance(reply.reply, str) else Replied(reply.reply)
         if reply.reward is None:
-            return self._failed(NO_REWARD)
+            return self._logged(NO_REWARD)
         scores = map(float, reply.rewards[:SCORES_MAX])
         return Ended(reply.reward, tuple(s if abs(s) <= REWARD_MAX else None for s in scores))
 
-    def _failed(self, cause: str) -> Failed:
-        self._failures.add(cause)
-        return Failed(cause)
+    def _logged(self, outcome: Failed) -> Failed:
+        self._failures.add(outcome.reason)
+        return outcome
 
 
 def _answer(completion: Completion) -> dict[str, object]:

@@ -80,7 +80,7 @@ class VllmEngine:
         with ExitStack() as stack:
             self._loop = stack.enter_context(closing(asyncio.new_event_loop()))
             self._run = self._loop.run_until_complete
-            self._server = self._run(Server.start(command, directory, device))
+            self._server = Server(command, directory, device)
             stack.callback(lambda: self._run(self._server.close()))
             self._run(self._server.until_ready())
             self._read_metrics()

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -63,11 +64,6 @@ class VllmFailed(UserError):
 class Server:
     """One vLLM process."""
 
-    @classmethod
-    async def start(cls, command: Sequence[str], directory: Path, device: torch.device) -> "Server":
-        """Makes it within the event loop, which its session needs."""
-        return cls(command, directory, device)
-
     def __init__(self, command: Sequence[str], directory: Path, device: torch.device) -> None:
         """`directory` is replaced; it gets the processor, the socket and the log."""
         _lay_out(directory)
@@ -88,7 +84,14 @@ class Server:
         self._family = set(process_tree(self._process.pid))
         """Its processes, which cannot be found once it has died."""
         self._handle = os.open(directory, os.O_PATH)  # a socket's path has at most 107 bytes
-        self._session = aiohttp.ClientSession(
+        self._adapters: deque[tuple[Path, int]] = deque()
+        """The folder and memory file of the newest adapter, and of the one before it, which vLLM
+        may read again for a request that it has yet to abort."""
+
+    @cached_property
+    def _session(self) -> aiohttp.ClientSession:
+        """Made at its first use, since it needs a running event loop."""
+        return aiohttp.ClientSession(
             "http://localhost",
             connector=aiohttp.UnixConnector(
                 f"/proc/self/fd/{self._handle}/{_SOCKET}", force_close=True, limit=0
@@ -96,9 +99,6 @@ class Server:
             timeout=aiohttp.ClientTimeout(CALL_S),
             read_bufsize=1 << 22,  # the first event of a completion repeats the prompt
         )
-        self._adapters: deque[tuple[Path, int]] = deque()
-        """The folder and memory file of the newest adapter, and of the one before it, which vLLM
-        may read again for a request that it has yet to abort."""
 
     @property
     def has_ended(self) -> bool:
