@@ -49,7 +49,7 @@ class Dialer:
         if direct and direct != known:
             try:
                 return await self._dial(peer, direct, HEAD_START_S)
-            except OSError as error:  # after a timeout, p2pd goes on with this dial
+            except OSError as error:  # after a timeout, p2pd continues this dial
                 direct_failure = f"\n{error}"
         try:
             await self._dial(peer, known, timeout_s)

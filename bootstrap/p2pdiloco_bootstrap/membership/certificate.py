@@ -6,7 +6,7 @@
 
 A certificate is public. It is of use only to the peer that it names, since libp2p's handshake
 proves a peer id. The countersignature lets membership outlive the invite. It counts only if its
-signer is a member, so a certificate goes on with the signer's, up to one that the owner has
+signer is a member, so a certificate is chained to the signer's, up to one that the owner has
 countersigned. This file checks signatures; `gate.py` adds expiry and revocation.
 """
 

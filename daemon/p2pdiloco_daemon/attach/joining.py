@@ -114,7 +114,7 @@ class Membership:
         self.has_overwritten = before != fingerprints(ModuleState(model).values())
         if start and not is_new and self.has_overwritten and self.leader:
             self._request.say(
-                f"going on with the run in {start} after {self.leader.num_merges} merges: its "
+                f"resuming the run in {start} after {self.leader.num_merges} merges: its "
                 "weights have replaced those that the model had. To start a new run from those, "
                 "name another file in start"
             )

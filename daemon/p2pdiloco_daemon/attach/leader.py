@@ -175,7 +175,7 @@ class Leader:
     def _tell(self, problem: str) -> None:
         if problem != self._problem:
             self._problem = problem
-            meanwhile = "waiting" if self.is_held else "training goes on alone"
+            meanwhile = "waiting" if self.is_held else "training continues alone"
             self._say(f"{problem}; {meanwhile} until the script can attach again")
 
 

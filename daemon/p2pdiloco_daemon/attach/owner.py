@@ -94,8 +94,8 @@ class FirstPeer:
         return self.daemon.invite
 
     def leave(self, own_node: str | None) -> str | None:
-        """Stops a peer that this script has started, unless other members go on; it then returns a
-        note for the owner. Call it once the script's node has left."""
+        """Stops a peer that this script has started, unless other members continue; it then returns
+        a note for the owner. Call it once the script's node has left."""
         if self.daemon and not self.daemon.invite:  # it may still be importing
             self.daemon.ask_to_leave()
         if self.daemon:

@@ -244,7 +244,7 @@ class Swarm:
     def _on_jump(self) -> None:
         self._tell(
             "the script has replaced the model's weights, as load_state_dict does. The run takes "
-            "that for training, so it is averaged away or left out; to go on from a checkpoint, "
+            "that for training, so it is averaged away or left out; to resume from a checkpoint, "
             "start a new run from it"
         )
 

@@ -69,14 +69,13 @@ PAGE_PORT = 8699
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "bootstrap",
-        help="start a run: its first (bootstrap) peer and invite",
+        help="start a run: its bootstrap peer and invite",
         description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
         "the owner's key beside FILE, and stays the peer through which others find the run until "
         "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
         "the merges, and keeps the newest model for `p2pdiloco export`, and the best one if this "
-        "machine can score it. It says "
-        "who can use the invite. Members behind home routers continue without it only if the run "
-        "has a relay, or a member that can be dialed.",
+        "machine can evaluate it. It says who can use the invite. Members behind home routers "
+        "continue without it only if the run has a relay, or a member that can be dialed.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
     add_peer_options(parser)
@@ -118,7 +117,7 @@ def add_peer_options(parser: argparse._ActionsContainer) -> None:
         "--dir",
         type=directory_path,
         help="directory of the peer: its key, first weights and data (default: one per run "
-        "under the person's data directory)",
+        "under your data directory)",
     )
     add_announce_option(parser)
     add_upnp_option(parser)
@@ -143,7 +142,7 @@ def add_peer_options(parser: argparse._ActionsContainer) -> None:
     )
     parser.add_argument(
         "--patience",
-        type=count_of("scores"),
+        type=count_of("evaluations"),
         metavar="N",
         help="early stopping: end the run for good after N evaluations without a new best, "
         "counting at most one in each 5%% of the run (default: train to the end)",
@@ -181,7 +180,7 @@ def opened_run(
         draft = _waiting_for(arguments.wait_for, draft, started.spec if started else None)
         draft = resolve_draft(draft, started.spec if started else None)
         if started:
-            doing = f"going on with the run in {directory}; its model and data are not read again"
+            doing = f"resuming the run in {directory}; its model and data are not read again"
         else:
             doing = "checking the run and making its first weights ..."
         print(doing, file=sys.stderr, flush=True)
@@ -211,8 +210,8 @@ def _settle_options(arguments: argparse.Namespace) -> None:
     _tickets(arguments.relay)
     if arguments.patience and (arguments.no_evaluate or arguments.no_follow):
         raise UserError(
-            "--patience needs the scores that --no-evaluate and --no-follow turn off; leave one "
-            "out, or take it back with --forget"
+            "--patience needs the evaluations that --no-evaluate and --no-follow turn off; leave "
+            "one out, or take it back with --forget"
         )
 
 

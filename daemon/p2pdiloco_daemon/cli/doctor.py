@@ -67,7 +67,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in place of the other checks, compare every task on the device with the CPU for up "
         "to two minutes, and write a report without personal details",
     )
-    # This abbreviated --report before there was --run.
+    # A released abbreviation of --report, which --run would make ambiguous.
     parser.add_argument("--r", dest="report", type=Path, help=argparse.SUPPRESS)
     parser.add_argument(
         "--listen",

@@ -188,7 +188,7 @@ def gguf_type(word: str) -> str:
     if word.lower() not in GGUF_TYPES:
         raise argparse.ArgumentTypeError(
             f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
-            "for 4 bits, write f16 and run the command that is then printed"
+            "for 4-bit, write f16 and run the command that is then printed"
         )
     return word.lower()
 
@@ -234,7 +234,7 @@ def _tell_how_to_serve(weights: Path, kind: str) -> None:
     create = ["ollama", "create", weights.stem, "-f", weights.with_name("Modelfile")]
     print(f"try it: {_command(['llama-cli', '-m', weights])}")
     print(f"or: {_command(create)}")
-    print(f"in 4 bits: {_command(quantize, ['ollama', 'create', small.stem, '-f', modelfile])}")
+    print(f"for 4-bit: {_command(quantize, ['ollama', 'create', small.stem, '-f', modelfile])}")
 
 
 def _command(*steps: Sequence[object]) -> str:
@@ -322,7 +322,7 @@ def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
         return False
     last = saved_progress(source, local)
     if is_beaten := last.is_at_end and beaten == (last.epoch, last.num_merges):
-        print("an earlier model scored clearly better, so it is written; --newest writes the last")
+        print("an earlier model was clearly better, so it is written; --newest writes the last")
     return is_beaten
 
 
@@ -342,6 +342,6 @@ def _require_model(node: Path, best: bool) -> None:
         )
     elif best:
         raise UserError(
-            f"the bootstrap peer in {node} has not scored a model yet; its status page says why. "
+            f"the bootstrap peer in {node} has evaluated no model yet; its status page says why. "
             "Leave out --best for the current model"
         )

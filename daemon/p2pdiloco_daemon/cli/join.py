@@ -29,7 +29,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "join",
         help="take part in a run",
         description="Runs a node that trains in the run of the INVITE until the run is finished "
-        "or you press Ctrl-C (twice: stop at once). Without INVITE it goes on with the run joined "
+        "or you press Ctrl-C (twice: stop at once). Without INVITE it resumes the run joined "
         "last. It takes the options of its last start, unless you give others. It needs no account "
         "and no open port, and writes only into its directory. Its status page says what it is "
         "doing.",
@@ -45,7 +45,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--dir",
         type=directory_path,
         help="directory of the node: its key and checkpoints (default: one per run under "
-        "the person's data directory, which a later `join` without INVITE finds again)",
+        "your data directory, which a later `join` without INVITE finds again)",
     )
     add_run_choice(which, "the one joined last")
     add_forget_option(parser)
@@ -66,7 +66,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--stay",
         action="store_true",
-        help="when the run is finished, go on serving the final model and the page until Ctrl-C",
+        help="when the run is finished, keep serving the final model and the page until Ctrl-C",
     )
     parser.add_argument(
         "--serve-hours",
@@ -82,7 +82,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
         "starts a node by itself, but this one outlives it",
     )
-    # This abbreviated --attach before there was --allow-code.
+    # A released abbreviation of --attach, which --allow-code would make ambiguous.
     parser.add_argument("--a", dest="attach", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--allow-code",
@@ -98,9 +98,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     _add_file_options(parser)
     add_fit_options(parser)
     add_supervisor_option(parser)
-    parser.add_argument(
-        "--handover-fd", type=int, help=argparse.SUPPRESS
-    )  # see `control.inherited`
+    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # `control.inherited`
     parser.set_defaults(run=run, typed=frozenset())
 
 
@@ -133,14 +131,14 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--name",
         help="what the other members see as this node's name; is remembered, and an empty one "
-        "takes it back (default: the end of its id)",
+        "clears it (default: the end of its id)",
     )
-    # This abbreviated --name before there was --no-upnp.
+    # A released abbreviation of --name, which --no-upnp would make ambiguous.
     group.add_argument("--n", dest="name", help=argparse.SUPPRESS)
     group.add_argument(
         "--credit",
         action="store_true",
-        help="agree that the card of the exported model lists that name; it may be published",
+        help="agree that the exported model card lists that name; it may be published",
     )
     group.add_argument(
         "--via",
@@ -161,15 +159,15 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
         help="answer OpenAI's API (/v1/chat/completions, /v1/completions) on the port of the "
         "status page, and of the other nodes, with the newest merge, and show a chat box on the "
         "page (takes memory for a second copy of the model, except for a bf16 base on a CPU; a "
-        "node of an rl run has that copy anyway)",
+        "node of an RL run has that copy anyway)",
     )
     group.add_argument(
         "--rollout-backend",
         action=Typed,
         choices=BACKENDS,
         default=TORCH,
-        help="what generates: p2pdiloco's own engine, or the program vllm, which is installed "
-        "apart and takes only runs with LoRA (default: %(default)s)",
+        help="inference engine: p2pdiloco's own, or vllm, which is installed separately and "
+        "takes only LoRA runs (default: %(default)s)",
     )
     group.add_argument(
         "--pacing-target",
@@ -189,7 +187,7 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
         help="where to train: auto, cpu, cuda, cuda:1, xpu, mps (default: auto, the GPU with the "
         "most free memory, if there is one)",
     )
-    # These abbreviated --device before there was --devices.
+    # Released abbreviations of --device, which --devices would make ambiguous.
     group.add_argument(
         *("--de", "--dev", "--devi", "--devic"),
         dest="device",
@@ -206,8 +204,8 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--shard",
         action="store_true",
-        help="with --devices: hold a part of the model on each device (FSDP2), so that a larger "
-        "one fits (default: all of it on each, which is faster)",
+        help="with --devices: shard the model across them (FSDP2), so that a larger one fits "
+        "(default: a replica on each, which is faster)",
     )
 
 
@@ -236,7 +234,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
         action=Typed,
         choices=("auto", "float32", "bf16", "fp16", "4bit"),
         default="auto",
-        help="of training, of rollouts and of a frozen base; 4bit needs a run with an adapter, and "
+        help="of training, of rollouts and of a frozen base; 4bit (QLoRA) needs an adapter, and "
         "is chosen where 16 bits do not fit",
     )
     group.add_argument(
@@ -250,7 +248,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
         action=Typed,
         choices=("auto", "on", "off"),
         default="auto",
-        help="compute activations again instead of keeping them: less memory, slower steps",
+        help="recompute activations instead of keeping them: less memory, slower steps",
     )
     group.add_argument(
         "--compile",

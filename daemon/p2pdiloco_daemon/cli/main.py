@@ -28,7 +28,7 @@ COMMANDS = {
     "train": "fine-tune a model with friends, in one command",
     "new": "write a run's description and its owner's key",
     "check": "try a run's description before it is signed",
-    "bootstrap": "start a run: its first (bootstrap) peer and invite",
+    "bootstrap": "start a run: its bootstrap peer and invite",
     "relay": "connect the members of a run who cannot dial each other",
     "doctor": "check whether this machine can take part",
     "join": "take part in a run",
@@ -53,7 +53,7 @@ COMMANDS = {
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
 _DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
-"""These go on whatever happens to their output."""
+"""These keep running whatever happens to their output."""
 _OUTPUT_ERRORS = "p2pdiloco-output"
 
 

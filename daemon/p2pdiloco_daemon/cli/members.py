@@ -158,7 +158,7 @@ def _invite_row(invite: JsonObject) -> Sequence[str]:
 
 def _notes(listing: JsonObject, now: float) -> list[str]:
     notes = [
-        f"{label_of(m['peer'], m['invite_name'], '')} is taken to be faulty: {m['accusation']}"
+        f"{label_of(m['peer'], m['invite_name'], '')} is flagged as faulty: {m['accusation']}"
         for m in listing["members"]
         if m["state"] == "faulty"
     ]

@@ -84,7 +84,7 @@ def add_draft_options(parser: argparse._ActionsContainer, adapter: str = "the wh
         choices=get_args(Preset),
         help="which new model to train (default: tiny, or for images tiny-vit)",
     )
-    # These abbreviated --preset before there was --prompts, and --model before --max-tokens.
+    # Released abbreviations of --preset and --model, ambiguous with --prompts and --max-tokens.
     model.add_argument(
         "--p", "--pr", dest="preset", choices=get_args(Preset), help=argparse.SUPPRESS
     )
@@ -180,7 +180,7 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         type=positive_number_of("epochs"),
         metavar="N",
         help="end it after N times the tokens of the training data, such as 2 or 0.5 (default "
-        f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few chats; none for rl "
+        f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few chats; none for RL "
         "and --own-data)",
     )
     end.add_argument(
@@ -303,7 +303,7 @@ def _draft(arguments: argparse.Namespace) -> RunSpec:
 
 def _with_max_tokens(draft: RunSpec, count: int) -> RunSpec:
     if draft.traits.rolls_out or not draft.traits.has_sequences:
-        raise UserError("--max-tokens is for text and chats, not for images or rl; leave it out")
+        raise UserError("--max-tokens is for text and chats, not for images or RL; leave it out")
     if count > TOKENS_MAX:
         raise UserError(f"--max-tokens: a run has room for {TOKENS_MAX:,} tokens, got {count:,}")
     return draft.model_copy(update={"data": draft.data.model_copy(update={"max_tokens": count})})
@@ -311,7 +311,7 @@ def _with_max_tokens(draft: RunSpec, count: int) -> RunSpec:
 
 def _with_eval_data(draft: RunSpec, names: list[str], base: Path) -> RunSpec:
     if draft.traits.rolls_out:
-        raise UserError("--eval-data is not for rl, which holds out a part of its own tasks")
+        raise UserError("--eval-data is not for RL, which holds out a part of its own tasks")
     if not draft.traits.has_sequences:
         raise UserError(
             "--eval-data is not for vision; give --data a folder that has the folders train and "
@@ -335,9 +335,9 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
             "rewards; for a built-in environment, leave out --task and add [rl] to the spec"
         )
     if arguments.data or arguments.own_data:
-        raise UserError("an rl run learns from its own rollouts; name its tasks with --prompts")
+        raise UserError("an RL run learns from its own rollouts; name its tasks with --prompts")
     if arguments.epochs:
-        raise UserError("--epochs cannot be counted in an rl run; use --end-tokens")
+        raise UserError("--epochs cannot be counted in an RL run; use --end-tokens")
     name, base = name_from(arguments.file), arguments.file.parent
     adapter = AdapterSpec() if arguments.adapter == "lora" else None
     return rl_draft(name, arguments.model, adapter, arguments.code, arguments.prompts, base)

@@ -76,7 +76,7 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
     if arguments.handover_fd is not None:
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
-        if arguments.serve_until and not is_undelivered(arguments.dir):  # the run goes on
+        if arguments.serve_until and not is_undelivered(arguments.dir):  # the run continues
             if not arguments.unless_ended:
                 return 0  # nothing trains in the background unasked
             arguments.serve_until = None

@@ -61,8 +61,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--dir",
         type=directory_path,
-        help="directory of the relay: its key and its run (default: one under the person's data "
-        "directory)",
+        help="directory of the relay: its key and its run (default: one under your data directory)",
     )
     add_supervisor_option(parser)
     parser.set_defaults(run=run)

@@ -26,5 +26,5 @@ def run(arguments: argparse.Namespace) -> int:
     elif target.port is None:
         print(f"Not paused, but {target} is not running; start it with `p2pdiloco join`.")
     else:
-        print("The node goes on.")
+        print("The node resumes.")
     return exit_code(control)

@@ -127,7 +127,7 @@ def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
         harm = "reward from falling" if scale.is_reward else "loss from rising"
         print(f"to keep the {harm} again, `p2pdiloco amend` lowers the learning rates")
     if kept.before_order and not log.has_finish:
-        print("amendments are not taken back: the run goes on with the newest rates and end")
+        print("amendments are not taken back: the run continues with the newest rates and end")
     owned.spread(order)
     print("keep the bootstrap peer running until the members have fetched that state")
 

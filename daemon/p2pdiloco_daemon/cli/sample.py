@@ -44,7 +44,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--device",
         default="auto",
-        help="for a language model, as in `join`; a GPU that is too small holds it in 4 bits "
+        help="for a language model, as in `join`; a GPU that is too small loads it in 4-bit "
         "(default: %(default)s)",
     )
     parser.add_argument("--raw", action="store_true", help="continue the text, even if it can chat")
@@ -94,7 +94,7 @@ def run(arguments: argparse.Namespace) -> int:
         except KeyboardInterrupt:
             if arguments.prompt or not sys.stdin.isatty():
                 raise
-            print("\n[stopped; the chat goes on without that message]", file=sys.stderr)
+            print("\n[stopped; the chat continues without that message]", file=sys.stderr)
             continue
         messages += [question, {"role": "assistant", "content": answer}]
         _show(answer, sampler.cut)

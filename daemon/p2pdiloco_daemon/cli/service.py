@@ -80,7 +80,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
                 const=role,
                 help=f"the service of this machine's {role.noun}",
             )
-    # This abbreviated --relay before there was --run.
+    # A released abbreviation of --relay, which --run would make ambiguous.
     installing.add_argument(
         "--r", dest="role", action="store_const", const=RELAY, help=argparse.SUPPRESS
     )

@@ -121,7 +121,7 @@ def run(arguments: argparse.Namespace) -> int:
     if changes:
         print(
             f"{arguments.file} differs from the run that has started ({'; '.join(changes[:5])}), "
-            "so this is a new run with new invites; the old one goes on with its file as it was"
+            "so this is a new run with new invites; the old one resumes with its file as it was"
         )
     export = FinalExport(
         file=arguments.file,
@@ -140,7 +140,7 @@ def run(arguments: argparse.Namespace) -> int:
     with suppress(KeyboardInterrupt):
         _serve(arguments, draft, owner, export)
     if export.exit_code is None:
-        print("stopped before the export; type the same command again to go on", file=sys.stderr)
+        print("stopped before the export; type the same command again to resume", file=sys.stderr)
         return 130
     return export.exit_code
 

@@ -176,11 +176,11 @@ async def _call(command: list[str]) -> int:
 
 
 async def _until_score_hangs(pid: int, directory: str) -> None:
-    """An export that finds no stored score computes one after it has written the model."""
+    """An export that finds no stored loss computes it after it has written the model."""
     while not await asyncio.to_thread(_is_written, directory):  # noqa: ASYNC110 (another process)
         await asyncio.sleep(POLL_S)
     await Watchdog().until_hung(pid)
-    print(f"the model is in {directory}; its card has no score, since that took too long")
+    print(f"the model is in {directory}; its model card has no loss: evaluation took too long")
 
 
 def _is_written(directory: str) -> bool:

@@ -58,7 +58,7 @@ def spec_file_for(arguments: argparse.Namespace) -> Path:
         return _tuned_file(named, arguments)
     if named and named.exists() and read_spec_file(named).model.checkpoint and not arguments.model:
         raise UserError(
-            f"{named} fine-tunes a model; give --model and --data for a new run, or go on with "
+            f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
             f"that one: p2pdiloco train {shlex.quote(str(named))}"
         )
     for path in numbered(named or Path(f"{_stem(arguments)}.toml")):

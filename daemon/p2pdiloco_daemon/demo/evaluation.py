@@ -31,7 +31,7 @@ _PROMPT = "In the beginning "
 _SAMPLE_TOKENS = 300
 _ANSWER_TOKENS = 100
 _TASKS, _PRETRAINED_TASKS = 128, 64
-"""The tasks on which an rl run is scored; a pretrained model is slower."""
+"""The tasks on which an RL run is evaluated; a pretrained model is slower."""
 _RANDOM_DIGITS_REWARD = 0.369
 
 
@@ -49,7 +49,7 @@ class Findings(BaseModel, frozen=True):
     """The output of the child process."""
 
     loss_before: float | None = None
-    """Nats per byte or image of all that is held out, with the genesis weights; None in rl."""
+    """Nats per byte or image of all that is held out, with the genesis weights; None in RL."""
     loss_after: float | None = None
     """The same, with the exported checkpoint."""
     reward_before: float | None = None
@@ -67,7 +67,7 @@ class Findings(BaseModel, frozen=True):
     accuracy_by_chance: float | None = None
     """That of always naming the largest class."""
     sample: str
-    """Generated text, a whole trajectory in an rl run, or the classes of a held-out image."""
+    """Generated text, a whole trajectory in an RL run, or the classes of a held-out image."""
     checkpoint: str
     state_digests: dict[str, list[str]]
     """Each node's fragment digests, recomputed from anchor and momentum."""
@@ -81,7 +81,7 @@ EVALUATE = ChildFunction("p2pdiloco_daemon.demo.evaluation", Request, NoneType, 
 
 
 async def evaluate(request: Request) -> Findings:
-    """Exports and scores the model in a child, which is killed when this is cancelled."""
+    """Exports and evaluates the model in a child, which is killed when this is cancelled."""
     try:
         return await call_in_child(EVALUATE, request)
     except ChildFailed as error:
@@ -173,7 +173,7 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
 
 
 def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
-    """Scores all held-out images, and leaves the first beside the checkpoint to try it with."""
+    """Evaluates all held-out images, and leaves the first beside the checkpoint to try."""
     from PIL import Image
 
     from p2pdiloco.tasks.vision import VisionTask

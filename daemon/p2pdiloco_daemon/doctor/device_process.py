@@ -1,6 +1,6 @@
 """The child that tries the parts of `doctor --device`.
 
-It catches no error: after one, a GPU's context is often unusable, so a new child goes on.
+It catches no error: after one, a GPU's context is often unusable, so a new child continues.
 """
 
 import time

@@ -24,7 +24,7 @@ _SOURCE = re.compile(r"\.(py|so|dylib|cpp|cu|cuh|h|mm)[.\d]*$")
 _IDENTIFIERS = re.compile(
     r"[\w.+-]+@[\w-]+(\.[\w-]+)+"  # a mail address
     r"|\w+://[^\s\"']+"
-    r"|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"  # a card's UUID
+    r"|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"  # a GPU's UUID
     r"|\b([0-9a-f]{2}:){5}[0-9a-f]{2}\b",
     re.IGNORECASE,
 )

@@ -49,7 +49,7 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
     on_host, on_gpu = (needs.host_bytes, needs.gpu_bytes) if needs else (LEAST_BYTES, 0)
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
-    text += ", with the base in 4 bits" if needs and needs.unquantized else ""
+    text += ", with a 4-bit base" if needs and needs.unquantized else ""
     if memory.free_device_bytes is not None and on_gpu > memory.free_device_bytes:
         advice = "close other programs that use the GPU, or join with --device cpu"
         if needs and needs.unquantized:  # a CPU would take many minutes for each step

@@ -53,7 +53,7 @@ def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
         return Level.PROBLEM, f"no handshake was tried: {report.obstacle[0]}", report.obstacle[1]
     advice = _advice_for(report.attempts)
     if target.spec:
-        return Level.WARNING, "does not answer; a member goes on with the others", advice
+        return Level.WARNING, "does not answer; a member continues with the others", advice
     return Level.PROBLEM, "does not answer", f"{advice}; or `join --via` another member"
 
 

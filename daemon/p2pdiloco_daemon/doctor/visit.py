@@ -51,7 +51,7 @@ _DIAL_BACK_RESULTS = {0: True, 100: False}
 
 
 async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) -> VisitReport:
-    """Goes on from `dial_all`. Raises UserError or OSError if p2pd does not run."""
+    """Continues from `dial_all`. Raises UserError or OSError if p2pd does not run."""
     with socket_prefix(scratch / "doctor") as sockets:
         slots = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
         async with asyncio.TaskGroup() as tasks:

@@ -47,7 +47,7 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import progress_bar
 
 SCORED_PARAMETERS_MAX = 500_000_000
-"""A CPU takes minutes to score a larger model: one thread needs about six for 1.7 B."""
+"""A CPU takes minutes to evaluate a larger model: one thread needs about six for 1.7 B."""
 
 _UNSCORED = "not measured"
 
@@ -133,7 +133,7 @@ def export_checkpoint(
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
         write_card(folder, spec, Origin(spec, files), outcome, base, system)
     if held_out is None and evaluates:
-        tell(f"{directory} is written; scoring it for its card, which --no-evaluate skips")
+        tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
         held_out = _score_for_card(task, anchors, directory / CARD_FILE)
     return replace(exported, warnings=(*(warnings or ()), *private), held_out=held_out or _UNSCORED)
 
@@ -349,7 +349,7 @@ def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path) -> str:
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
-    """Scores the model as the bootstrap peer does."""
+    """Evaluates the model as the bootstrap peer does."""
     try:
         model = load_to_score(task, room_to_score(task.spec))
         set_weights(model, task.spec, anchors)
@@ -359,7 +359,7 @@ def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
             raise
         return "not measured, since this machine lacks the memory"
     if score is None:
-        return "none, since the run's task has no score"
+        return "none, since the run's task has no evaluation"
     accuracy = None if math.isnan(score.accuracy) else score.accuracy
     return _describe_score(Scale.of_run(task.spec), score.nats_per_token, accuracy)
 

@@ -65,7 +65,7 @@ async def _serve(
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
         if options.patience and (observer is None or observer.why_unscored):
-            duties.append("warning: --patience has no effect, since this peer scores nothing")
+            duties.append("warning: --patience has no effect, since this peer evaluates nothing")
         addresses = InviteAddresses(peer)
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))

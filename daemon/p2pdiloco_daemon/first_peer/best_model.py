@@ -41,7 +41,7 @@ class ScoredModel(BaseModel, frozen=True):
     num_examples: int = 0
     """Those of which `accuracy` is a share; 0 if that is not known."""
     precision: str = "float32"
-    """In which it was scored."""
+    """In which it was evaluated."""
     is_average: bool = False
     """Whether it is the average of recent models, of which `versions` names the newest."""
     epoch: int = 0
@@ -49,7 +49,7 @@ class ScoredModel(BaseModel, frozen=True):
 
 
 class Scale(NamedTuple):
-    """Puts a run's scores into words. The stored loss of rl is the negative of its reward."""
+    """Puts a run's scores into words. The stored loss of RL is the negative of its reward."""
 
     is_reward: bool = False
     scored_on: str = "held-out"

@@ -34,7 +34,7 @@ class FirstPeerOptions:
     follows: bool = True
     evaluates: bool = True
     patience: int | None = None
-    """The scores without a new best after which it ends the run."""
+    """The evaluations without a new best after which it ends the run."""
     supervisor_fd: int | None = None
     """See `stop_signals`."""
     outlasts: bool = False
@@ -42,7 +42,7 @@ class FirstPeerOptions:
     exports: bool = False
     """Whether its command exports the final model and exits, as `train` does."""
     node_directory: Path | None = None
-    """That of the owner's own node, whose learner scores while it runs."""
+    """That of the owner's own node, whose learner evaluates while it runs."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that it prints."""
 

@@ -31,15 +31,15 @@ from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 DUTY_CYCLE = 0.03
 """The share of time for evaluations in a child, start included. A learner has `score_budget`."""
 PAUSE_MIN_S = 60.0
-"""The shortest time between two scores, and before the first."""
+"""The shortest time between two evaluations, and before the first."""
 PAUSE_SHARE = 0.1
-"""A learner may score sooner once this share of the run is merged, so a short run has a curve."""
+"""A learner may evaluate sooner once this share is merged, so that a short run has a curve."""
 POLL_S = 1.0
 JUMP_SHARE, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
 
 Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
-"""A function that scores anchors, like `scoring.examine`."""
+"""A function that evaluates anchors, like `scoring.examine`."""
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Evaluator:
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
         self._failed: tuple[str, ...] = ()
-        """The digests of the model that could not be scored last."""
+        """The digests of the model that could not be evaluated last."""
         self._diverged_in: int | None = None
         """The epoch of the last model, if its loss was not finite."""
         self._compared: tuple[str, ...] = ()
@@ -77,7 +77,7 @@ class Evaluator:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the model that is held has been scored, or the attempt has failed."""
+        """Whether the model that is held has been evaluated, or the attempt has failed."""
         states = self._unscored()
         return not states or _digests(states) == self._failed
 
@@ -104,7 +104,7 @@ class Evaluator:
                 await self._storage.disk.run(write_model, self._path, self._scores)
                 return
             except StoreError as error:
-                logger.warning("the export waits for the scores: %s", error)
+                logger.warning("the export waits for the evaluation: %s", error)
                 await asyncio.sleep(PAUSE_MIN_S)
 
     def _earlier_model(self) -> str | None:
@@ -160,7 +160,7 @@ class Evaluator:
                 self._storage.disk.save_deferred(ignores_budget=True)
             if epoch != self._node.state.epoch:  # the owner wants to see the rollback's effect
                 due_at, epoch = now(), self._node.state.epoch
-            if must_wait() and not self._is_finished:  # waiting must not count as scoring
+            if must_wait() and not self._is_finished:  # waiting must not count as evaluating
                 due_at = min(due_at, now() + PAUSE_MIN_S)  # the next scorer has its own speed
                 continue
             is_final = self._is_finished and not self.is_up_to_date
@@ -283,12 +283,12 @@ class Evaluator:
     async def _rescore_in(self, precision: str, score: Score) -> None:
         """Evaluates the best model and the base again, if their scores are of another precision."""
         if any(each and each.precision != precision for each in (self.best, self._scores.newest)):
-            logger.warning("scores are in %s now, so the best model is scored again", precision)
+            logger.warning("results are in %s now, so the best model is evaluated again", precision)
             best, anchors = await self._keeper.read()
             if best:
                 measured = (await score(anchors, ScoreOptions(is_urgent=self._is_finished))).merged
                 if not (measured and measured.precision == precision):
-                    raise UserError("the precision of the scores has changed again")
+                    raise UserError("the precision of the evaluation has changed again")
                 is_finite = math.isfinite(measured.loss)
                 best = best.model_copy(update=measured._asdict()) if is_finite else None
             self._scores = self._scores.model_copy(update={"newest": None})
@@ -318,7 +318,7 @@ class Evaluator:
     async def _score(
         self, anchors: Sequence[Vector], score: Score, is_final: bool
     ) -> Findings | None:
-        """Scores the anchors, and the base if it has no score. Returns None if the run finishes
+        """Evaluates the anchors, and the base if it has no score. Returns None if the run finishes
         first, so that the final model need not wait."""
         wanted = ScoreOptions(
             self._scores.base is None, is_final and bool(anchors), is_urgent=is_final

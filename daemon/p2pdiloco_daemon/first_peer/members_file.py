@@ -35,7 +35,7 @@ class MemberEntry(BaseModel, frozen=True):
     requests_refused: int = 0
     """The number of its requests that the bootstrap peer has turned away."""
     accusation: str | None = None
-    """Why the swarm takes it to be faulty."""
+    """Why the swarm has flagged it as faulty."""
     num_orders: int = 0
     """The number of orders that it held at its last heartbeat."""
 

@@ -26,9 +26,9 @@ for people elsewhere, do one of these (docs/how-to/connecting.md):
   - run `p2pdiloco relay` on any machine that can be dialed, and add --relay TICKET"""
 
 _TO_STOP = (
-    "Ctrl-C stops this peer; members go on without it if they have a relay or dial each other"
+    "Ctrl-C stops this peer; members continue without it if they have a relay or dial each other"
 )
-_TO_GO_ON = "Ctrl-C stops this machine's part; type the same command again to go on"
+_TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to resume"
 
 
 def welcome(
@@ -47,7 +47,7 @@ def welcome(
         *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
         f"next: {_how_to_join(options)}",
         *([commands] if spec.security.members_only else []),
-        _TO_GO_ON if options.exports else _TO_STOP,
+        _TO_RESUME if options.exports else _TO_STOP,
     ]
     return "\n".join(lines)
 
@@ -95,10 +95,10 @@ def following(
     if why_unscored:
         best = f"but no best one: {why_unscored}"
     elif no_room and scale.is_reward:
-        best = f"but a best one only once it has the memory to score: {no_room}"
+        best = f"but a best one only once it has the memory to evaluate: {no_room}"
     elif no_room:
         node = "this machine's node" if options.exports else "a `p2pdiloco join` on this machine"
-        best = f"but a best one only while {node} scores for it: to score by itself, {no_room}"
+        best = f"but a best one only while {node} evaluates for it: to do so itself, {no_room}"
     return [
         f"the status page is at {page_url}",
         f"curves: tensorboard --logdir {shlex.quote(str(curves_path(options.directory)))}",

@@ -1,4 +1,4 @@
-"""Runs the bootstrap peer's node without a learner, and its scoring and retention."""
+"""Runs the bootstrap peer's node without a learner, and its evaluation and retention."""
 
 import asyncio
 import logging
@@ -99,7 +99,7 @@ class Observer:
         self.shell = shell = node.shell
         self.why_unscored = why_unscored
         self.no_room: str | None = None
-        """Why it could not have scored by itself at its start."""
+        """Why it could not have evaluated by itself at its start."""
         self.concluded = asyncio.Event()
         """Set once the owner has been told the result, and while the run stays finished."""
         self.own = OwnTraining()
@@ -219,7 +219,7 @@ class Observer:
                 written = tokens
 
     async def _stop_early(self, patience: int) -> None:
-        """Orders the end once. It waits for a new score, so that an extended run gets a try."""
+        """Orders the end once. It waits for a new result, so that an extended run gets a try."""
         options, seen = self._peer.options, self._evaluator.num_scores_since_best
         while True:
             await asyncio.sleep(POLL_S)
@@ -227,7 +227,7 @@ class Observer:
             if seen > before and seen >= patience and not self.shell.node.state.is_ending:
                 with logging_store_errors():
                     await asyncio.to_thread(options.issue, Finish())
-                    logger.warning("stopping early: no new best in %s", plural(seen, "score"))
+                    logger.warning("stopping early: no new best in %s", plural(seen, "evaluation"))
                     await asyncio.Event().wait()
 
     async def _tell_of_wait(self) -> None:
@@ -239,7 +239,7 @@ class Observer:
                 logger.warning("%s", told := ending.explanation)
 
     async def _tell_of_end(self) -> None:
-        """Prints the result once the final model is scored, and again if the end has moved."""
+        """Prints the result once the final model is evaluated, and again if the end has moved."""
         node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
         told_at_tokens = scoring_at_tokens = None
         while True:
@@ -249,7 +249,7 @@ class Observer:
             if self.shell.finished.is_set() and not is_over and tokens != scoring_at_tokens:
                 scoring_at_tokens = tokens
                 with suppress(OSError):
-                    options.say("the run has ended; scoring the final model ...")
+                    options.say("the run has ended; evaluating the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
                 await evaluator.save_choice()

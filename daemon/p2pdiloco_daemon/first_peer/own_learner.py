@@ -1,4 +1,4 @@
-"""Has the learner of the owner's node score for the bootstrap peer, whenever that node runs."""
+"""Has the learner of the owner's node evaluate for the bootstrap peer, whenever that node runs."""
 
 import asyncio
 import json
@@ -28,20 +28,20 @@ POLL_S = 1.0
 SILENT_LOOKS_MAX = 30
 """A node without a beat in so many looks hangs. They are counted, so that a machine may sleep."""
 FINAL_RETRIES = 2
-"""Enough for the final score to reach the child, if the learner hangs each time."""
+"""Enough for the final evaluation to reach the child, if the learner hangs each time."""
 REST_S = 600.0
-"""After two children have hung, scores fail at once for this long, so that the run can end."""
+"""After two children have hung, evaluations fail at once for this long, so the run can end."""
 
 logger = logging.getLogger(__name__)
 
 
 class Presence(Enum):
-    """Whether the owner's node runs, with what that means for the scores."""
+    """Whether the owner's node runs, with what that means for evaluation."""
 
     ABSENT = None
-    EXPECTED = "Scores wait for this machine's learner."
-    READY = "This machine's learner scores between its steps."
-    FAILING = "This machine's learner does not respond, so the bootstrap peer scores by itself."
+    EXPECTED = "Evaluation waits for this machine's learner."
+    READY = "This machine's learner evaluates between its steps."
+    FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
 
 
 _PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
@@ -49,7 +49,7 @@ _WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
 
 
 class OwnLearner:
-    """Scores in the learner of the node in `node_directory`, or without one in a child."""
+    """Evaluates in the learner of the node in `node_directory`, or without one in a child."""
 
     def __init__(
         self, spec: RunSpec, directory: Path, node_directory: Path | None, threads: int
@@ -63,12 +63,12 @@ class OwnLearner:
 
     @property
     def must_wait(self) -> bool:
-        """Whether a score that can wait should: the learner starts, or has no budget for it."""
+        """Whether a deferrable evaluation should wait: the learner starts, or has no budget."""
         is_busy = self.presence is Presence.READY and self._is_busy
         return is_busy or self.presence is Presence.EXPECTED
 
     def check_interval_s(self) -> float:
-        """The time between checks of lone work that the learner can afford; 0 without one."""
+        """The interval that the learner can afford between checks of unwitnessed work, or 0."""
         return self._score_s / CHECK_SHARE if self.presence is Presence.READY else 0.0
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
@@ -106,8 +106,8 @@ class OwnLearner:
             self.presence, self._is_busy = presence, beats[-1:] == BUSY
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Scores like `scoring.examine`. The final score is retried if the learner has come or
-        gone."""
+        """Evaluates like `scoring.examine`. The final evaluation is retried if the learner has come
+        or gone."""
         for _ in range(FINAL_RETRIES if wanted.samples else 0):
             with suppress(ConnectionError):
                 return await self._examine(anchors, wanted)
@@ -132,7 +132,7 @@ class OwnLearner:
         raise ConnectionError("this machine's node does not respond")
 
     async def _in_child(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Scores in a child, and in a second one with twice the time if that hangs."""
+        """Evaluates in a child, and in a second one with twice the time if that hangs."""
         now = asyncio.get_running_loop().time
         if now() >= self._rests_until:
             for patience in (1, 2):
@@ -141,8 +141,8 @@ class OwnLearner:
                         self._spec, self._directory, anchors, wanted, self._threads, patience
                     )
             self._rests_until = now() + REST_S
-            logger.warning("for %.0f s nothing is scored, and lone work is not checked", REST_S)
-        raise ScorerHangs("the scoring process has hung twice")
+            logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
+        raise ScorerHangs("the evaluation process has hung twice")
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
         found = Findings((await self._ask(Request.SCORE, anchors)).measured if anchors else None)
@@ -168,11 +168,11 @@ class OwnLearner:
                     for reply in reader.feed(data):
                         if isinstance(reply, Refused):
                             raise ConnectionError(f"on this machine, {reply.reason}")
-                        self._is_busy = True  # the last beat may be older than this score
+                        self._is_busy = True  # the last beat may be older than this evaluation
                         if request is Request.SCORE:
                             self._score_s = reply.seconds
                         return reply
-        raise ConnectionError("this machine's node ended during the score")
+        raise ConnectionError("this machine's node ended during the evaluation")
 
     def _call(self, request: Request, *fds: int) -> socket.socket:
         """Returns a connection on which the request was sent. It never waits for the node."""

@@ -35,7 +35,7 @@ class OwnPart:
     directory: Path
     words: Sequence[str]
     export: Callable[[bool], Awaitable[None]]
-    """Takes whether it may score. Where the bootstrap peer could not, it might hang too."""
+    """Takes whether it may evaluate. Where the bootstrap peer could not, it might hang too."""
     stays: bool
     insists: bool
     """Whether the owner has said how to train here, so that a node that cannot is an error."""
@@ -77,7 +77,7 @@ class OwnPart:
             logger.warning("`train` does not train here: %s", problem)
         if not observer.shell.node.state.is_ending:
             logger.warning(
-                "other members can go on, and `train` exports at the end; Ctrl-C stops it"
+                "other members can continue, and `train` exports at the end; Ctrl-C stops it"
             )
 
     async def _train_without_observer(self, peer: FirstPeer) -> bool:

@@ -101,7 +101,7 @@ class CheckpointRetention:
             disk.save(KEPT, write)
 
     async def run(self) -> None:
-        """Keeps states by time while scores are slow, or there are none."""
+        """Keeps states by time while evaluation is slow, or off."""
         while True:
             self._has_score = False
             await asyncio.sleep(PERIOD_S)

@@ -1,4 +1,4 @@
-"""Collects the members' results of each rl step, for page, metrics and TensorBoard."""
+"""Collects the members' results of each RL step, for page, metrics and TensorBoard."""
 
 import asyncio
 import logging

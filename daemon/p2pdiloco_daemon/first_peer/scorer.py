@@ -1,4 +1,4 @@
-"""Lets one score run at a time, the urgent ones first."""
+"""Lets one evaluation run at a time, the urgent ones first."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
@@ -11,8 +11,8 @@ Examine = Callable[[Sequence[Vector], ScoreOptions], Coroutine[None, None, Findi
 
 
 class Scorer:
-    """Runs one score at a time, since there is memory for one. An urgent one preempts the others:
-    they can take minutes, and a check of lone work holds up the bootstrap peer's merges."""
+    """Runs one evaluation at a time, since there is memory for one. An urgent one preempts the
+    others: they can take minutes, and a check of unwitnessed work holds up this peer's merges."""
 
     def __init__(self, examine: Examine) -> None:
         self._examine = examine
@@ -20,14 +20,14 @@ class Scorer:
         self._background: asyncio.Task[Findings] | None = None
 
     async def measure(self, anchors: Sequence[Vector]) -> Measured | None:
-        """Scores the anchors at once if there is room, for a check of lone work."""
+        """Evaluates the anchors at once if there is room, to check unwitnessed work."""
         try:
             return (await self.examine(anchors, ScoreOptions(is_urgent=True))).merged
         except (NotEnoughMemory, ScorerHangs):
             return None
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Scores the anchors. A preempted score is repeated as urgent, so it yields only once."""
+        """Evaluates the anchors. If preempted, it repeats as urgent, so it yields only once."""
         if not (wanted.is_urgent or self._turn.locked()):
             if (findings := await self._unless_displaced(anchors, wanted)) is not None:
                 return findings

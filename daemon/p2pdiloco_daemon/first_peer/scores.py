@@ -26,7 +26,7 @@ class Scores(BaseModel, frozen=True):
     precisions: tuple[str, ...] = ()
     """Those of all scores so far, in the order of their first use."""
     beaten: tuple[int, int] | None = None
-    """The epoch and the merges of the model scored last, if the best one is to replace it."""
+    """The epoch and the merges of the model evaluated last, if the best one is to replace it."""
 
     def followed_by(self, scored: ScoredModel) -> "Scores":
         return Scores(

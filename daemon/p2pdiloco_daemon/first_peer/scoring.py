@@ -1,4 +1,4 @@
-"""Scores a model on held-out data and has it answer prompts, in a child process."""
+"""Evaluates a model on held-out data and has it answer prompts, in a child process."""
 
 import asyncio
 import math
@@ -52,23 +52,23 @@ if TYPE_CHECKING:
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 HELD_OUT_TASKS = 64
-"""The tasks of an rl score, always with the same noise. They give a 0 or 1 reward within 0.06."""
+"""The tasks of an RL evaluation, with fixed noise. They give a 0 or 1 reward within 0.06."""
 
 
 class GaveWay(ConnectionError):
-    """The scorer was ended, because this machine's node has started."""
+    """The child was ended, because this machine's node has started."""
 
 
 class NotEnoughMemory(UserError):
-    """This machine has no room for the scorer now."""
+    """This machine has no room for an evaluation now."""
 
 
 class ScorerHangs(UserError):
-    """The child has hung before its first score."""
+    """The child has hung before its first result."""
 
 
 class ScoreOptions(NamedTuple):
-    """What a scorer does, beside scoring the anchors that it is given."""
+    """What the child does, beside evaluating the anchors that it is given."""
 
     base: bool = False
     samples: bool = False
@@ -80,7 +80,7 @@ class Findings(NamedTuple):
     base: Measured | None = None
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
-    """Why the scorer has ended before it had all that was wanted."""
+    """Why the child has ended before it had all that was wanted."""
 
 
 class ScoreRequest(NamedTuple):
@@ -97,7 +97,7 @@ SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findi
 
 
 def why_unscored(spec: RunSpec) -> str | None:
-    """Returns why no bootstrap peer can score this run's model, if that is so."""
+    """Returns why no bootstrap peer can evaluate this run's model, if that is so."""
     if not (spec.traits.has_held_out or spec.traits.rolls_out):
         return spec.traits.why_unscored
     if spec.data.source == "own":
@@ -106,7 +106,7 @@ def why_unscored(spec: RunSpec) -> str | None:
 
 
 async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
-    """Returns why this machine cannot score, if that is so. Only a child may ask a GPU."""
+    """Returns why this machine cannot evaluate, if that is so. Only a child may ask a GPU."""
     if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
@@ -124,7 +124,7 @@ async def examine(
     threads: int = 1,
     patience: int = 1,
 ) -> Findings:
-    """Scores the anchors, if there are any, and then does what else is wanted. A loss may be NaN.
+    """Evaluates the anchors, if any, and then does what else is wanted. A loss may be NaN.
     Raises UserError or OSError, unless the child has found something before it failed.
     `patience` is a factor on the watchdog's deadlines."""
     found, plays = Findings(), spec.traits.rolls_out
@@ -189,7 +189,7 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
 
 
 def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Findings:
-    """Computes the scores in the child, and reports each at once so that no failure loses it."""
+    """Evaluates in the child, and reports each result at once so that no failure loses it."""
     if not request.wanted.is_urgent:
         work_in_background()
     # imported late: this takes seconds, which should be spent at low priority too
@@ -251,7 +251,7 @@ def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
 
 def _measure(task: "Task", model: "PreTrainedModel") -> Measured:
     if (score := task.score(model)) is None:
-        raise UserError("the run's task has no held-out score")
+        raise UserError("the run's task has no held-out evaluation")
     accuracy = None if math.isnan(score.accuracy) else score.accuracy
     return Measured(score.nats_per_token, accuracy, num_examples=score.num_examples)
 

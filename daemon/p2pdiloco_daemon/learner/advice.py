@@ -15,7 +15,7 @@ WINDOW_S, WINDOW_PERIODS = 60.0, 4
 """The ledger is judged over the longer of these, since a single round may fail."""
 
 CHECK_S, LINGER_MAX_S = 60.0, 600.0
-"""A script gives its last steps one such window, and the bootstrap peer time to check lone work."""
+"""A script gives its last steps one such window, and time for a check of unwitnessed work."""
 
 
 class ScriptAdvice:

@@ -44,8 +44,7 @@ def choose_device(wanted: str) -> str:
 
 
 def _roomiest(gpus: Sequence[str]) -> str:
-    """Returns the card with the most free memory. Graphics in the processor come last, since they
-    count the host's memory."""
+    """Returns the GPU with the most free VRAM. Integrated ones come last: they count host RAM."""
     cards = [name for name in gpus if ":" in name]
     cards = [name for name in cards if not _is_integrated(name)] or cards
     if len(cards) > 1:
@@ -114,7 +113,7 @@ def _why_unusable(index: int) -> str | None:
             return None
         return (
             f"({card.name}) is a {kind}, for which torch {torch.__version__} has no kernels "
-            f"({failure}); HSA_OVERRIDE_GFX_VERSION lends it a related card's, such as 10.3.0 "
+            f"({failure}); HSA_OVERRIDE_GFX_VERSION lends it a related GPU's, such as 10.3.0 "
             "for an RX 6700"
         )
     if not built_for or _has_code(built_for, 10 * card.major + card.minor):
@@ -127,7 +126,7 @@ def _why_unusable(index: int) -> str | None:
 
 @cache
 def _failure_of(card: str) -> str | None:
-    """Has a child compute on the card, which generic kernels may cover."""
+    """Has a child compute on the GPU, which generic kernels may cover."""
     try:
         asyncio.run(free_gpu_bytes(card))
     except UserError as error:
@@ -136,7 +135,7 @@ def _failure_of(card: str) -> str | None:
 
 
 def _has_code(built_for: Sequence[str], capability: int) -> bool:
-    """Whether torch has kernels for a card. Machine code (`sm_80`) runs on later cards of its major
+    """Whether torch has kernels for a GPU. Machine code (`sm_80`) runs on later GPUs of its major
     version, and PTX (`compute_80`) on all later ones (CUDA Programming Guide, "Binary
     Compatibility" and "PTX Compatibility")."""
     codes = (re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name) for name in built_for)

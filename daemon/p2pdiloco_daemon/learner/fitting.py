@@ -33,7 +33,7 @@ KERNEL_BYTES = 500_000_000
 """The room beyond its plan that a learner on a Mac gets in any case, for Metal's own buffers."""
 
 _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
-"""A card that is fast in one of these can compute in those before it."""
+"""A GPU that is fast in one of these can compute in those before it."""
 
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:

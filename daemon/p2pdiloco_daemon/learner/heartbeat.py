@@ -1,4 +1,4 @@
-"""Reports progress from within a score, so that the watchdog can tell slow from hung."""
+"""Reports progress from within an evaluation, so that the watchdog can tell slow from hung."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -60,7 +60,7 @@ STOP_ASKED_S = 3.5
 
 FAILING_HANGS, FAILING_DEATHS = 2, 6
 """A bootstrap peer does not wait for a learner that has failed so often since it last
-scored. A few deaths are normal while it looks for a fit."""
+evaluated. A few deaths are normal while it looks for a fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class RoundLeft:
-    """A round of gossip ended with these values; the learner has gone on with `version`."""
+    """A round of gossip ended with these values; the learner has continued with `version`."""
 
     fragment: int
     version: int
@@ -179,7 +179,7 @@ class Learner(Supervisor[Command, Message]):
         self._paused = False
         self._num_hangs = self._num_deaths = 0
         self.may_score = False
-        """Whether the `score_budget` allows a score. One that cannot wait is made regardless."""
+        """Whether the `score_budget` allows an evaluation. An urgent one runs regardless."""
         self._score_precision = "float32"
         self._num_oom_kills = 0
         self._system_oom_kills = 0
@@ -331,7 +331,7 @@ class Learner(Supervisor[Command, Message]):
         return scored
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
-        """Sends checked, packed episodes of an rl step. `ShareProcessed` follows once they are used
+        """Sends checked, packed episodes of an RL step. `ShareProcessed` follows once they are used
         or dropped, unless the learner dies. Returns False if it is not running."""
         child = self._ready_child()
         if child is None:

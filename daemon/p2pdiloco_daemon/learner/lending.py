@@ -24,7 +24,7 @@ from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
-"""A `BUSY` learner is up, but its `score_budget` allows no score now."""
+"""A `BUSY` learner is up, but its `score_budget` allows no evaluation now."""
 BEAT_S = 0.5
 UNUSED_S = 600.0
 """A finished node waits this long for the bootstrap peer's next request."""

@@ -1,6 +1,6 @@
 """The learner's main loop: inner steps, with commands in between.
 
-It waits only while it is paused, lacks a fragment, or has no episodes in an rl run.
+It waits only while it is paused, lacks a fragment, or has no episodes in an RL run.
 """
 
 import json
@@ -39,8 +39,8 @@ EVALUATION_AGE_S = 120.0
 """With slow steps, an evaluation is due after this long, however few there were."""
 
 HEAD_START_S = 3.0
-"""If the budget allows only one score, the bootstrap peer has this long to ask for it, since the
-choice of the best model rests on its scores."""
+"""If the budget allows only one evaluation, the bootstrap peer has this long to ask for it, since
+the choice of the best model rests on it."""
 
 
 class LearnerProcess:
@@ -73,7 +73,7 @@ class LearnerProcess:
         self._eval_every_steps = eval_every_steps
         self._clock = clock
         self._shares = shares
-        """The episodes that the trainer learns from, in an rl run."""
+        """The episodes that the trainer learns from, in an RL run."""
         self._share_pieces = bytearray()
         self._is_idle = self._has_stepped = False
         self._activity = Activity.LOADING
@@ -84,7 +84,7 @@ class LearnerProcess:
         self._evaluated_step = trainer.num_steps
         self._budget = ScoreBudget(score_tokens)
         self._allowed_since = math.inf
-        """Since when the budget has allowed a score."""
+        """Since when the budget has allowed an evaluation."""
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
         budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
         self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, budgeted_s)
@@ -186,7 +186,7 @@ class LearnerProcess:
         self._next_checkpoint = started + max(self._checkpoint_period_s, spaced_s)
 
     def _score_incoming_if_asked(self) -> None:
-        """Scores another model in the place of the local one, so that none is built beside it."""
+        """Evaluates another model in place of the local one, so that none is built beside it."""
         if self._incoming_model is None or self._server.is_stopping:
             return
         wants_answers, self._incoming_model = self._incoming_model.wants_answers, None

@@ -82,11 +82,11 @@ class Install:
     """The number of installs requested for this fragment, including replaced ones."""
     keep: float = 0.0
     """The local values become `incoming` + keep * local, and this share of the counters beyond the
-    offered ones goes on."""
+    offered ones is carried over."""
     offered_steps: int = 0
     offered_tokens: int = 0
     counts_all: bool = False
-    """Whether those counters go on whole, since the outer step makes up for the smaller share."""
+    """Whether they carry over whole, since the outer step makes up for the smaller share."""
 
     def kept(self, steps: int, tokens: int) -> tuple[int, int]:
         """Returns the part of the learner's counters that carries over."""
@@ -182,7 +182,7 @@ class Evaluate:
 
 @dataclass(frozen=True, slots=True)
 class ScoreIncoming:
-    """Scores the model in `incoming`, which the learner owns until `IncomingScored`."""
+    """Evaluates the model in `incoming`, which the learner owns until `IncomingScored`."""
 
     wants_answers: bool = False
     """In place of the score."""
@@ -275,7 +275,7 @@ class StepsDone:
     blocks: bytes = b""
     """The assigned data blocks that were begun, packed as in `LearnerSettings`."""
     may_score: bool = False
-    """Whether the `score_budget` allows a score after these steps."""
+    """Whether the `score_budget` allows an evaluation after these steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,7 +428,7 @@ class Routed:
 
 @dataclass(frozen=True, slots=True)
 class Alive:
-    """Tells the watchdog of a new activity, or that a wait or a score goes on."""
+    """Tells the watchdog of a new activity, or that a wait or an evaluation continues."""
 
     activity: str
     """The name of a `watchdog.Activity`."""
@@ -436,7 +436,7 @@ class Alive:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """The learner of an rl run is out of episodes. It is not sent again before the next step."""
+    """The learner of an RL run is out of episodes. It is not sent again before the next step."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ class TaskEvaluator:
     _rank: int = 0
 
     def score(self) -> Score | None:
-        return self._if_it_fits("held-out score", self._task.score)
+        return self._if_it_fits("held-out evaluation", self._task.score)
 
     def answers(self) -> messages.Answers | None:
         return self._if_it_fits("round of answers", partial(answers_of, self._task))

@@ -219,7 +219,7 @@ def _lead(
         queued=queued_clock(),
         shares=trainer.shares if isinstance(trainer, RlLoop) else None,
         after_step=changes.report,
-        # Nobody else can score the base on a member's own data.
+        # Nobody else can evaluate the base on a member's own data.
         evaluates_first=trainer.num_steps == 0 and local.spec.data.source == "own",
         write_limit=start.write_limit,
         configure=on_settings,
@@ -241,7 +241,7 @@ if __name__ == "__main__":
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
     except (P2PDilocoError, MemoryError) as error:
-        if not is_out_of_memory(error):  # which makes the next learner smaller, at last in 4 bits
+        if not is_out_of_memory(error):  # which makes the next learner smaller, finally 4-bit
             sys.exit(str(error))
         os.write(2, f"{error}\n".encode(errors="replace"))
         os._exit(OUT_OF_MEMORY_CODE)  # the daemon would not wait for torch to unload

@@ -26,7 +26,7 @@ REWARD = "reward/training"
 
 @dataclass
 class ShareReport(view.Learning):
-    """The results of the shares that an rl learner has processed, or all learners together."""
+    """The results of the shares that an RL learner has processed, or all learners together."""
 
     names: Sequence[str] = ()
     """Those of the task's reward functions."""
@@ -100,7 +100,7 @@ class LearnerReport(view.Learner):
     saving: bool = False
     """Whether its process is writing the inner checkpoint."""
     stepped_at: float | None = None
-    """When its process last took a step, or said that it waits or scores."""
+    """When its process last took a step, or said that it waits or evaluates."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
     death: str | None = None

@@ -1,23 +1,23 @@
-"""The time that a learner may spend on scores, whoever asks for them.
+"""The time that a learner may spend on evaluation, whoever asks for it.
 
-The budget is a share of the time since the first step, and every score is charged to it. One that
-can wait starts only once it is paid for, so the share holds whenever the run ends. A check of lone
-work holds up merges and cannot wait: it may overdraw the budget, and the others then wait longer.
+The budget is a share of the time since the first step, and every evaluation is charged to it. One
+that can wait starts only once it is paid for, so the share holds whenever the run ends. A check of
+unwitnessed work holds up merges, so it may overdraw the budget, and the others then wait longer.
 """
 
 import math
 
 SCORE_SHARE = 0.04
-"""The rest of 5 % is for a score that takes longer than expected, and for checks of lone work."""
+"""The rest of 5 % is for an unexpectedly slow evaluation, and for checks of unwitnessed work."""
 CHECK_SHARE = SCORE_SHARE / 2
 """The bootstrap peer checks repeatedly while a member trains alone. Its curve gets the rest."""
 FORWARD_SHARE = 0.5
-"""The cost of scoring a token over that of training on it. Without an adapter it is a third."""
+"""The cost of evaluating a token over that of training on it. Without an adapter it is a third."""
 
 
 class ScoreBudget:
-    """`score_tokens` is the size of a score in the unit of a step's tokens. It predicts the time of
-    the first score, and each score predicts that of the next."""
+    """`score_tokens` is the size of an evaluation in the unit of a step's tokens. It predicts the
+    time of the first one, and each one predicts that of the next."""
 
     def __init__(self, score_tokens: int) -> None:
         self._score_tokens = score_tokens
@@ -33,7 +33,7 @@ class ScoreBudget:
         self._trained_tokens += tokens
 
     def charge(self, seconds: float, was_scored: bool) -> None:
-        """Charges a pause. Answers, or a score that has failed, say nothing of the next score."""
+        """Charges a pause. Answers, or a failed evaluation, say nothing of the next one."""
         self._spent_s += seconds
         if was_scored:
             self._last_score_s = seconds

@@ -43,5 +43,5 @@ def why_not_vllm(spec: RunSpec, precision: str | None = None) -> str | None:
     if spec.rolls_out_exactly:
         return "vLLM rounds otherwise than exact verification allows"
     if "4bit" in (precision, stored_precision(spec)):
-        return "vLLM does not take our base in 4 bits"
+        return "vLLM does not take our 4-bit base"
     return None if sys.platform == "linux" else "vLLM needs Linux"

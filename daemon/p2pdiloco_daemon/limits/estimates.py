@@ -164,7 +164,7 @@ def estimate_memory(
     worker: str | None = "",
 ) -> MemoryEstimate:
     """Estimates a node with a rank on each of `devices`. Without any, it starts no learner.
-    `worker` is the backend of its rollout worker, which in an rl run every node has. None leaves
+    `worker` is the backend of its rollout worker, which in an RL run every node has. None leaves
     it out."""
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
@@ -190,7 +190,7 @@ def estimate_memory(
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
-    """The host memory of a whole node that trains on the CPU, and in an rl run generates."""
+    """The host memory of a whole node that trains on the CPU, and in an RL run generates."""
     worker = _worker_host_bytes(spec) + worker_bytes(spec, fit.precision) if spec.rl else 0
     fixed = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
     return learner_bytes(spec, fit) + daemon_bytes(spec) + fixed + worker
@@ -266,7 +266,7 @@ def first_files(spec: RunSpec) -> set[RunFile]:
 
 
 def scorer_bytes(spec: RunSpec) -> int:
-    """The memory of the bootstrap peer's scorer: a learner without gradients and optimizer."""
+    """The memory of the bootstrap peer's evaluation: a learner without gradients or optimizer."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
     spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER

@@ -34,7 +34,7 @@ class NodeOptions:
     """See `HostOptions.announced`."""
     upnp: bool = True
     rollouts: bool = False
-    """Whether to answer completions, too; in an rl run a node generates in any case."""
+    """Whether to answer completions, too; in an RL run a node generates in any case."""
     rollout_backend: str = TORCH
     pacing_target_s: float | None = None
     """The seconds per token above which a completion is late; None derives it from the answers."""
@@ -50,7 +50,7 @@ class NodeOptions:
     allowed_code: str | None = None
     """The digest of the run's code, or its beginning, to which the person agrees."""
     stays: bool = False
-    """Whether to go on serving once the run is finished."""
+    """Whether to keep serving once the run is finished."""
     wants_credit: bool = False
     """Whether the person agrees to be named in the model card."""
     say: Callable[[str], None] = lambda _lines: None
@@ -104,7 +104,7 @@ class NodeOptions:
                     "would refuse this node's rollouts; take --precision bf16"
                 )
             return
-        problem = f"the base of the run {spec.name} is in 4 bits"
+        problem = f"the run {spec.name} has a 4-bit base"
         if find_spec("bitsandbytes") is None:
             raise UserError(
                 f"{problem}, which needs bitsandbytes: {install_command('bitsandbytes')}"

@@ -84,7 +84,7 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
     room = min(cards.values(), default=math.inf), math.inf if cards else free
     needs, whole = (each(spec, options).given(*room) for each in (memory_to_admit, memory_to_join))
-    advice, how = _advice(spec, options), " with the base in 4 bits" if needs.unquantized else ""
+    advice, how = _advice(spec, options), " with a 4-bit base" if needs.unquantized else ""
     for gpu, on_gpu in cards.items():
         logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu, advice))
         _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
@@ -112,7 +112,7 @@ def write_cache_to_join(
 
 
 def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
-    """Sizes an observer's cache, leaving room for the scorer and three models. Blocks."""
+    """Sizes an observer's cache, leaving room for evaluation and three models. Blocks."""
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     scoring = scorer_bytes(spec) + 3 * weights if scores else 0
@@ -200,7 +200,7 @@ async def free_gpu_bytes(device: str) -> int:
 
 
 def _ask_gpu(device: str) -> int:
-    """ROCm also lists cards for which it has no kernels. On those, a product fails or crashes."""
+    """ROCm also lists GPUs for which it has no kernels. On those, a product fails or crashes."""
     import torch
 
     free = free_memory_bytes(device)

@@ -109,7 +109,7 @@ def worker_bytes(
 
 
 def former_worker_bytes(spec: RunSpec) -> int:
-    """What 0.2.0 counted on the host for the worker of an rl run: three copies of what is trained,
+    """What 0.2.0 counted on the host for the worker of an RL run: three copies of what is trained,
     and the least cache."""
     assert spec.genesis
     cache = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)

@@ -292,7 +292,7 @@ async def _until_finished(context: NodeContext, run: RunContext, learner: Learne
         context.stop.set()
 
     stays = context.options.stays or context.options.attaches  # a script takes the final model
-    leave = None if stays else lambda: run.shell.start(stop_when_free(), "last scores")
+    leave = None if stays else lambda: run.shell.start(stop_when_free(), "last evaluations")
     say = partial(_say_with_loss, context)
     await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit)
     context.control.note_finished()

@@ -64,7 +64,7 @@ async def node_context(
     async with AsyncExitStack() as stack:
         stop = await stack.enter_async_context(_stopping(control, signalled))
         node_dir = open_directory(options.directory, None)
-        # Early, so that a bootstrap peer's scorer frees its memory before this node measures that.
+        # Early, so that a bootstrap peer's evaluation frees its memory before this node measures.
         opening = nullcontext() if options.attaches else lending(node_dir.directory)
         lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))

@@ -1,4 +1,4 @@
-"""Pauses the learner of a member that is cut off, while its network goes on.
+"""Pauses the learner of a member that is cut off, while its network keeps running.
 
 DIR/partners.json keeps the partners of `limits.isolation` over a restart.
 """
@@ -60,7 +60,7 @@ async def pause_while_cut_off(
 
 
 def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -> bool:
-    """Whether the run may go on without this machine, whose other nodes are no company.
+    """Whether the run may continue without this machine, whose other nodes are no company.
 
     A single machine that has lost the owner's pauses, so the owner's trains on in its place.
     """
@@ -79,7 +79,7 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
     """`train` shows only the warnings of its node."""
     partners, stops_in_s = node.ending.partners, isolation.stops_in_s
     logger.warning(
-        "%s cannot be reached, and may have gone on without this machine. %s until one answers; "
+        "%s cannot be reached, and may have continued without this machine. %s until one answers; "
         "`p2pdiloco join` there serves their model, and `p2pdiloco resume` here trains alone",
         name_list(partners.names(partners.missing) or ["the others"]),
         f"In {stops_in_s / 60:.0f} min training pauses" if stops_in_s else "Training is paused",

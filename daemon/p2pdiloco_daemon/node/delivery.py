@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 async def run_delivery(
     options: NodeOptions, inherited: InheritedFds, control: Controller, until: float | None = None
 ) -> bool:
-    """Returns whether the node is to start anew: after a pause, or because the run goes on."""
+    """Returns whether the node is to start anew: after a pause, or because the run resumes."""
     with stop_signals(options.supervisor_fd) as signalled:
         async with (
             control.watching(),
@@ -65,7 +65,7 @@ async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | No
             )
             await first_of(deliver(node.shell), lease_ended(directory, until))
             if not node.shell.node.state.is_ending:
-                logger.info("the run goes on, so this node starts anew to train")
+                logger.info("the run resumes, so this node starts anew to train")
                 goes_on.set()
         finally:
             await node.shell.leave(GOODBYE_S)

@@ -31,7 +31,7 @@ def has_lease(directory: Path) -> bool:
 
 
 async def lease_ended(directory: Path, until: float | None) -> None:
-    """Waits by the wall clock, which goes on while the machine sleeps; for ever without a lease."""
+    """Waits by the wall clock, which runs while the machine sleeps; for ever without a lease."""
     if until is None:
         return await asyncio.Future[None]()
     while time.time() < until and await asyncio.to_thread(has_lease, directory):  # noqa: ASYNC110

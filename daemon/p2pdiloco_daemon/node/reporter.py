@@ -64,7 +64,7 @@ class Reporter:
     """Only on the bootstrap peer."""
     rollouts: RolloutReport | None = None
     dispatched: Callable[[], view.Dispatching] | None = None
-    """Only in an rl run."""
+    """Only in an RL run."""
     save_period_s: float | None = None
     stopping: bool = False
 

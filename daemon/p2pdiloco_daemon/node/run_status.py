@@ -165,7 +165,7 @@ def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_
     grounds = f"{why.num_accusers} members accuse it"
     if why.proof:
         grounds = f"The proof is merge record {why.proof[:12]}, which it has signed"
-    words = f"{who} is taken to be faulty and is left out: {why.reason}. {grounds}."
+    words = f"{who} is flagged as faulty and is left out: {why.reason}. {grounds}."
     return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
 
 

@@ -127,7 +127,7 @@ class StatusBuilder:
         return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
 
     def has_work(self) -> bool:
-        """Whether the node trains, prepares to, or looks for the others in order to go on."""
+        """Whether the node trains, prepares to, or looks for the others in order to resume."""
         return not any(each.cause in _IDLE for each in diagnose(self._facts()).findings)
 
     def _base(self) -> view.Status:

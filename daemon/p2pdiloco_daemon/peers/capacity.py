@@ -28,8 +28,8 @@ async def measure_capacity(
 ) -> None:
     """Keeps measuring the uplink against `members`, and announces each new estimate in MB/s.
 
-    An upload cap bounds the estimate at once. Probes go on under it: the link may be slower still.
-    A node that relays for `num_served` members probes as many at once. Far members are left
+    An upload cap bounds the estimate at once. Probes continue under it: the link may be slower
+    still. A node that relays for `num_served` members probes as many at once. Far members are left
     out: a probe would time their round trip.
     """
     announced = 0.0

@@ -216,7 +216,7 @@ class Network:
             self.restarts += 1
             self.last_error = reason
             self.problem = f"{reason}; it is started again"
-            logger.warning("%s in %.0f s; training goes on", self.problem, delay_s)
+            logger.warning("%s in %.0f s; training continues", self.problem, delay_s)
             await asyncio.sleep(delay_s)
 
     def _replace_unfit_host(self) -> None:

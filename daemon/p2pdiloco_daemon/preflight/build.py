@@ -109,7 +109,7 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
 def _measured(
     footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName, is_new: bool
 ) -> Footprint:
-    """Adds experts and passes. Older nodes would refuse those keys, and the passes of rl are trees.
+    """Adds experts and passes. Older nodes would refuse those keys, and the passes of RL are trees.
     Such runs get better bytes per token instead, where a short probe misleads."""
     if is_new and not footprint.base_is_4bit:
         experts = num_packable_values(model)
@@ -153,7 +153,7 @@ def _surprises(
     if adapter is None:
         if comes_4bit:
             yield (
-                "the checkpoint is in 4 bits, but a whole model is trained in float32, from the "
+                "the checkpoint is 4-bit, but a whole model is trained in float32, from the "
                 "rounded weights; name the original checkpoint, or add an adapter"
             )
         return

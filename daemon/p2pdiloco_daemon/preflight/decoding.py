@@ -1,4 +1,4 @@
-"""Tries whether the nodes of an rl run could generate with its model."""
+"""Tries whether the nodes of an RL run could generate with its model."""
 
 from transformers import PreTrainedModel
 

@@ -53,7 +53,7 @@ class Inputs:
         """The data, listed but not yet read. Its format is detected if no task is set."""
         draft = self.draft
         if draft.traits.rolls_out:
-            raise UserError("an rl run has no examples: it learns from its own rollouts")
+            raise UserError("an RL run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")
         wanted = draft.data_format if draft.task else None

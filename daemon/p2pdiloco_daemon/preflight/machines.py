@@ -28,9 +28,14 @@ class Admission(BaseModel):
     """Both are the least that it needs in that precision, or in any."""
     download_bytes: int
 
+    @property
+    def label(self) -> str:
+        """`machine` in prose. The JSON keeps its released value."""
+        return self.machine.replace("card", "GPU")
+
     def words(self) -> str:
-        card = f"{decimal(self.card_bytes)} on the card and " if self.card_bytes else ""
-        needs = f"needs {card}{decimal(self.host_bytes)} of RAM"
+        vram = f"{decimal(self.card_bytes)} of VRAM and " if self.card_bytes else ""
+        needs = f"needs {vram}{decimal(self.host_bytes)} of RAM"
         if self.precision is None:
             return f"cannot join; {needs}"
         return f"{self.precision}; {needs}; downloads {decimal(self.download_bytes)}"

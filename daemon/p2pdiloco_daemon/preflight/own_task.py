@@ -1,4 +1,4 @@
-"""Packs an rl task of the owner's own, and tries its code on made-up answers."""
+"""Packs an RL task of the owner's own, and tries its code on made-up answers."""
 
 import ast
 from collections.abc import Iterator, Sequence

@@ -12,7 +12,7 @@ from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_
 UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 MEMBERS_TRIED = (2, 4, 8)
 CARD_PARAMETER_TOKENS_PER_S = 1e13
-"""An assumed gaming card trains a model of 135 M parameters on about 75,000 tokens per second."""
+"""An assumed gaming GPU trains a model of 135 M parameters on about 75,000 tokens per second."""
 CARD_STEP_MIN_S = 0.02
 """Launching the kernels of a step takes about this long, however small they are."""
 PIXELS_PER_TOKEN = 16 * 16
@@ -39,6 +39,11 @@ class Prospect(BaseModel):
     """Why they are unlikely to gain on the slowest typical uplink."""
     alone_s: float = 0.0
     forecasts: list[Forecast] = []
+
+    @property
+    def label(self) -> str:
+        """`members` in prose. The JSON keeps its released value."""
+        return self.members.replace("gaming cards", "gaming GPUs")
 
 
 def card_step_s(num_parameters: int, num_tokens: float) -> float:
@@ -104,6 +109,6 @@ def prospect_warning(spec: RunSpec, prospect: Prospect) -> str | None:
         could_be_links=prospect.uplink_mbit_min is not None,
     )
     return (
-        f"at {UPLINKS_MBIT[0]} Mbit/s, {MEMBERS} {prospect.members} are unlikely to beat one of "
+        f"at {UPLINKS_MBIT[0]} Mbit/s, {MEMBERS} {prospect.label} are unlikely to beat one of "
         f"them alone: {prospect.shortfall}. You could {advice}"
     )

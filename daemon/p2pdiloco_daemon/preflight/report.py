@@ -69,7 +69,7 @@ class ImageFacts(BaseModel):
 
 
 class CodeFacts(BaseModel):
-    """The code and prompts of an rl run, and the rewards that made-up answers got."""
+    """The code and prompts of an RL run, and the rewards that made-up answers got."""
 
     name: str
     digest: str
@@ -195,7 +195,7 @@ class Report(BaseModel):
     method: Method
     end: EndFacts
     outlook: list[Prospect] = []
-    """Empty for rl and for a run without an end."""
+    """Empty for RL and for a run without an end."""
     gguf: GgufFacts | None = None
     """None unless it is a language model."""
     warnings: list[str]
@@ -211,7 +211,7 @@ class Report(BaseModel):
             "method": _method_lines(self.method),
             "step": [self.step.line() if self.step else "not tried"],
             "a node": _node_lines(self.node),
-            "members": _grouped((each.machine, each.words()) for each in self.machines),
+            "members": _grouped((each.label, each.words()) for each in self.machines),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "export": [self.gguf.line()] if self.gguf else [],
@@ -235,7 +235,7 @@ class Report(BaseModel):
         return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
 
     def _merge_lines(self) -> list[str]:
-        members = f"{MEMBERS} {'members like this one' if self.step else 'gaming cards'}"
+        members = f"{MEMBERS} {'members like this one' if self.step else 'gaming GPUs'}"
         if self.method.adaptive:
             bound = "exactly" if task_traits(self.task).rolls_out else "at least"
             head = f"{bound} {self.inner_steps} steps apart; with {members}:"
@@ -353,7 +353,7 @@ def _method_lines(method: Method) -> list[str]:
 
 
 def _grouped(rows: Iterable[tuple[str, str]]) -> list[str]:
-    """Renders (label, text) rows. Those of equal text are one, as in "card of 8, 12 GB: bf16"."""
+    """Renders (label, text) rows. Those of equal text are one, as in "GPU of 8, 12 GB: bf16"."""
     labels: dict[str, list[list[str]]] = {}
     for label, text in rows:
         labels.setdefault(text, []).append(label.split())
@@ -375,7 +375,7 @@ def _adaptive_words(cost: MergeCost) -> str:
 
 
 def _swarm_verdict(prospect: Prospect) -> str:
-    swarm, least = f"{MEMBERS} {prospect.members}", prospect.uplink_mbit_min
+    swarm, least = f"{MEMBERS} {prospect.label}", prospect.uplink_mbit_min
     if least is None:
         return f"{swarm} are unlikely to beat one alone on any uplink"
     return f"{swarm} need uplinks of roughly {least} Mbit/s to beat one alone"
@@ -411,7 +411,7 @@ def _prospect_line(prospect: Prospect) -> str:
     elif least > UPLINKS_TRIED_MBIT[0]:
         verdict = f"unlikely with uplinks much below {least} Mbit/s"
     times = f"{duration(prospect.run_s)}, one alone {duration(prospect.alone_s)}"
-    return f"{prospect.members} take about {times}: {verdict}"
+    return f"{prospect.label} take about {times}: {verdict}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:

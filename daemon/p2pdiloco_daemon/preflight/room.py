@@ -1,6 +1,6 @@
 """Finds room for a model on this machine, and loads a run's base there as it is stored.
 
-It serves all that use a model briefly: `check`, the bootstrap peer's scorer, `export` and `sample`.
+It serves each brief use of a model: `check`, a bootstrap peer's evaluation, `export` and `sample`.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,13 +40,13 @@ class NoRoom(UserError):
 def find_room(
     precisions: Sequence[Precision], needed_bytes: Callable[[Room], int], wanted: str = "auto"
 ) -> Room:
-    """Returns the first precision that fits the GPU, or else the host. Raises NoRoom. 4 bits are a
+    """Returns the first precision that fits the GPU, or else the host. Raises NoRoom. 4-bit is a
     fallback on a GPU only: a CPU would take many minutes to quantize."""
     lacks = {}
     for device in dict.fromkeys((choose_device(wanted), "cpu")):
         try:
             free = free_memory_bytes(device)
-        except RuntimeError:  # a learner has left the card no room even for a context
+        except RuntimeError:  # a learner has left the GPU no room even for a context
             free = 0
         for precision in precisions:
             if device == "cpu" and precision == "4bit" != precisions[0]:
@@ -59,7 +59,7 @@ def find_room(
 
 
 def room_to_score(spec: RunSpec) -> Room:
-    """Has no fallback to fewer bits, since scores are compared with each other."""
+    """Has no fallback to fewer bits, since losses are compared with each other."""
     return find_room([stored_precision(spec)], lambda _: scorer_bytes(spec) - SCORER_FIXED_BYTES)
 
 

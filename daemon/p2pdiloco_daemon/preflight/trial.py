@@ -295,7 +295,7 @@ def _step_tokens(spec: RunSpec, built: Built) -> float:
 def _step_times(
     spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
 ) -> dict[str, float]:
-    """Returns the time of a step by the kind of member: like this machine, and a gaming card."""
+    """Returns the time of a step by the kind of member: like this machine, and a gaming GPU."""
     passed = _step_tokens(spec, built)
     if built.images:
         passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN

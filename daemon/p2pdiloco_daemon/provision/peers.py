@@ -24,7 +24,7 @@ SEGMENT_BYTES = 32 << 20
 WRITE_EVERY_S = 0.5
 
 ATTEMPTS_MAX = 3
-"""One from all donors, then from single ones; the next `fetch` goes on with those that are left."""
+"""One from all donors, then from single ones; the next `fetch` continues with the rest."""
 
 logger = logging.getLogger(__name__)
 

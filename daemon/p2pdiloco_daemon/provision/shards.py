@@ -24,7 +24,7 @@ RETRY_S = 30.0
 
 class ShardKeeper:
     """The learner reads the shards that are on disk, in a circle that begins at `first`. Where the
-    data is dealt out it also jumps, and names the missing shard that it is about to jump to."""
+    data is assigned it also jumps, and names the missing shard that it is about to jump to."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Scores a policy on tasks that no step of its run has had. It imports torch."""
+"""Evaluates a policy on tasks that no step of its run has had. It imports torch."""
 
 import time
 from dataclasses import dataclass, replace

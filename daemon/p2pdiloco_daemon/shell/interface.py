@@ -19,7 +19,7 @@ Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""
 
 HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[Measured | None]]
-"""Scores anchors; None if this node cannot. Raises `Expected` errors."""
+"""Evaluates anchors; None if this node cannot. Raises `Expected` errors."""
 
 
 class LearnerCommands(Protocol):

@@ -36,7 +36,7 @@ SILENT_S = 10.0
 ANSWERS_MAX = 1000
 """One report holds at most this many answers, more than a machine gives in a second."""
 _NOT_BODIES = ("message", "records", "spec")
-"""Kinds of traffic that go on all the time."""
+"""Kinds of traffic that never stop."""
 
 logger = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
 """Keeps the average of recent models on disk while the run has no end.
 
-It is for scores and exports. Training never reads it, and peers never exchange it. Its readers add
-the newest state themselves, so the files may lag, and need no last write when the run ends.
-A sample is written together with the lineage, so it may wait in memory for the `write_budget`.
+It is for evaluation and exports. Training never reads it, and peers never exchange it. Its readers
+add the newest state themselves, so the files may lag, and need no last write when the run ends. A
+sample is written together with the lineage, so it may wait in memory for the `write_budget`.
 """
 
 import asyncio

@@ -25,7 +25,7 @@ REASON_CHARACTERS_MAX = 400
 """Of a child's stderr tail; `last_error` in the status has all of them."""
 
 UNLEARNT_STEPS = 5
-"""After so many rl steps in a row without a gradient, the owner is told."""
+"""After so many RL steps in a row without a gradient, the owner is told."""
 
 _DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 _SCRIPT_HANGS = "If it hangs, restart it yourself: the node never ends a script."
@@ -95,7 +95,7 @@ class Facts:
     """These three count the other nodes that train, and have not left."""
 
     is_step_overdue: bool = False
-    """Whether an rl step takes much longer than those before it."""
+    """Whether an RL step takes much longer than those before it."""
     learning: Learning | None = None
     """That of all members, which only the bootstrap peer has."""
     poor_gain: GainEstimate | None = None
@@ -106,7 +106,7 @@ class Facts:
 class Diagnosis:
     state: NodeState
     findings: Sequence[Finding]
-    """The foremost, then the other problems, then what goes on in spite of them."""
+    """The foremost, then the other problems, then what continues in spite of them."""
 
     @property
     def sentence(self) -> str:
@@ -163,7 +163,7 @@ def _paused(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.PAUSED,
         facts.pause.sentence,
-        advice="The others go on meanwhile. This node catches up with them when the pause ends.",
+        advice="The others continue meanwhile. This node catches up when the pause ends.",
     )
 
 
@@ -190,7 +190,7 @@ def _gpu_unused(facts: Facts) -> Finding | None:
 
 def _disk(facts: Facts) -> Finding | None:
     errors = (facts.disk_error, facts.file_problem)
-    meanwhile = "The node goes on in memory, and" if facts.condition else "The node"
+    meanwhile = "The node continues in memory, and" if facts.condition else "The node"
     if error := next(filter(is_disk_full, errors), None):
         return Finding.of(
             Cause.DISK_FULL,
@@ -358,7 +358,7 @@ def _cut_off(facts: Facts) -> Finding | None:
         return None
     why, remedy = ("", "") if _connection(facts) else _why_out_of_reach(facts)
     headline = "Paused until a peer answers: this node has lost all others."
-    advice = f"{remedy} The node keeps looking, and goes on by itself. {_TRAIN_ALONE}"
+    advice = f"{remedy} The node keeps looking, and resumes by itself. {_TRAIN_ALONE}"
     return Finding.of(Cause.CUT_OFF, headline, why, advice.lstrip())
 
 
@@ -414,7 +414,7 @@ def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
     return (
         f"The peers through which it was connected do not answer. {_as_sentence(reason)}",
-        "Ask the owner whether the bootstrap peer runs, and check your internet connection.",
+        "Ask the owner if the bootstrap peer runs, and check this machine's internet connection.",
     )
 
 

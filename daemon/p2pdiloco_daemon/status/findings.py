@@ -10,7 +10,7 @@ Tone = Literal["good", "busy", "idle", "warn", "bad"]
 
 
 class Cause(Enum):
-    """Each has its name in JSON, a label, a tone, and a state unless the node goes on as it was."""
+    """Each has its name in JSON, a label, a tone, and a state unless the node's is unchanged."""
 
     label: str
     tone: Tone
@@ -31,7 +31,7 @@ class Cause(Enum):
     NO_DONOR = "no_donor", "Waiting for the model", "warn", NodeState.FETCHING
     FAULTY = "faulty", "Left out", "bad", None
     LOSS_JUMPED = "loss_jumped", "Loss has jumped", "bad", None
-    WORK_REFUSED = "work_refused", "Lone work refused", "warn", None
+    WORK_REFUSED = "work_refused", "Unwitnessed work refused", "warn", None
     STARTING = "starting", "Starting", "busy", NodeState.STARTING
     NEEDS_CONSENT = "needs_consent", "Waiting for you", "warn", NodeState.STARTING
     FETCHING_FILES = "fetching_files", "Fetching", "busy", NodeState.FETCHING

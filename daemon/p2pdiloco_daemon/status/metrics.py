@@ -109,7 +109,7 @@ def _labelled(status: Status) -> Iterator[tuple[Metric, Any]]:
         yield Metric(f"{way}_by_kind_bytes_total", f"Bytes {way}, by purpose.", ["kind"]), counts
     if status.defences:
         named = {each.peer: 1 for each in status.defences.named}
-        yield Metric("member_named", "1 for a member that is taken to be faulty.", ["peer"]), named
+        yield Metric("member_named", "1 for a member flagged as faulty.", ["peer"]), named
     if status.overview:
         merged = {each.peer: each.tokens_merged for each in status.overview.accounts}
         yield Metric("member_tokens_merged", "Tokens merged from a member.", ["peer"]), merged
@@ -130,7 +130,7 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
     is_self = status.synchronizer is not None and status.synchronizer.is_self
     yield Metric("is_synchronizer", "1 if this node is the synchronizer."), is_self
     if status.defences:
-        yield Metric("members_named", "Members taken to be faulty."), len(status.defences.named)
+        yield Metric("members_named", "Members flagged as faulty."), len(status.defences.named)
     if status.orders is not None:
         newest = max((order.number for order in status.orders), default=0)
         yield Metric("newest_order", "Number of the owner's newest order here."), newest

@@ -70,7 +70,7 @@ class LearningRates:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedMember:
-    """A member that is taken to be faulty, and is left out of the merges."""
+    """A member that is flagged as faulty, and left out of the merges."""
 
     peer: str
     is_self: bool
@@ -175,7 +175,7 @@ class Evaluation:
             optional=True,
         ),
     ] = None
-    """An rl run has this, `best_reward` and `reward_curve` in place of the losses."""
+    """An RL run has this, `best_reward` and `reward_curve` in place of the losses."""
     best_reward: Annotated[
         float | None,
         Metric("run_best_held_out_reward", "Held-out reward of the best model kept."),
@@ -191,9 +191,9 @@ class Evaluation:
     problem: str | None = None
     """Why the model is not being evaluated."""
     scorer: str | None = None
-    """What the learner on this machine does for the scores, if there is one."""
+    """What the learner on this machine does for evaluation, if there is one."""
     precisions: Sequence[str] = ()
-    """Those in which the curve was scored; points of different ones are not comparable. The last
+    """Those in which the curve was evaluated; points of different ones are not comparable. The last
     is that of `loss`, `best_loss` and `base_loss`."""
     jump: LossJump | None = None
     comparison: str | None = None

@@ -95,7 +95,7 @@ class Learner:
         float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
     ] = 0.0
     evaluation_s: Annotated[
-        float, Metric("learner_evaluation_seconds_total", "Time spent on scores of any model.")
+        float, Metric("learner_evaluation_seconds_total", "Time spent on evaluating any model.")
     ] = 0.0
     """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
     restarts: Annotated[
@@ -106,7 +106,7 @@ class Learner:
 
 @dataclass(kw_only=True)
 class Learning:
-    """Results of training on rollouts; present only in an rl run. On the bootstrap peer they are
+    """Results of training on rollouts; present only in an RL run. On the bootstrap peer they are
     those of all members."""
 
     step: int | None = None
@@ -155,7 +155,7 @@ class Learning:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dispatching:
-    """The step whose rollouts this node dispatches; present only in an rl run."""
+    """The step whose rollouts this node dispatches; present only in an RL run."""
 
     step: int | None = None
     """None while another node dispatches."""

@@ -53,7 +53,7 @@ class KeptState(BaseModel, frozen=True):
     taken_at: float
     """In seconds since 1970."""
     loss: float | None = None
-    """The held-out loss at that time, in nats per token. In an rl run, the negative reward."""
+    """The held-out loss at that time, in nats per token. In an RL run, the negative reward."""
     before_order: int | None = None
     """The number of the amendment before which it was kept."""
 

@@ -1,4 +1,4 @@
-"""Finds a Linux machine's graphics cards, whether or not torch can use them. All calls block."""
+"""Finds a Linux machine's GPUs, whether or not torch can use them. All calls block."""
 
 import re
 from contextlib import suppress
@@ -10,12 +10,12 @@ from p2pdiloco_daemon.system import wsl
 Maker = Literal["NVIDIA", "AMD", "Intel"]
 
 AMD_MEMORY_BYTES_MIN = 3 << 30
-"""The graphics in a processor reserve less than this, and a card worth training on has more."""
+"""An integrated GPU reserves less than this, and a GPU worth training on has more."""
 
 _MAKERS: dict[str, Maker] = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _DISPLAY_CLASS = "0x03"
 _INTEL_BUILT_IN = "0000:00:02."
-"""The PCI address of the graphics in Intel's processors."""
+"""The PCI address of Intel's integrated GPUs."""
 _NVIDIA_DRIVER_FILES = ("dev/nvidia0", "usr/lib/wsl/lib/nvidia-smi")
 _CARD_NAMES: dict[Maker, str] = {
     "AMD": r"Radeon\S* (RX \d{3}|(AI )?PRO )",
@@ -25,7 +25,7 @@ _CARD_NAMES: dict[Maker, str] = {
 
 
 def card_makers(root: Path = Path("/")) -> list[Maker]:
-    """The makers of the cards, without graphics that are part of the processor."""
+    """The makers of the discrete GPUs."""
     makers = {_maker(each) for each in root.glob("sys/bus/pci/devices/*")}
     if any((root / name).exists() for name in _NVIDIA_DRIVER_FILES):  # WSL shows no such bus
         makers.add("NVIDIA")

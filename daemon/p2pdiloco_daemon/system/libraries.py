@@ -25,7 +25,7 @@ def quiet_libraries() -> None:
     from transformers.utils import logging
 
     logging.set_verbosity_error()
-    getLogger("bitsandbytes").setLevel(ERROR)  # peft imports it, also in runs without 4 bits
+    getLogger("bitsandbytes").setLevel(ERROR)  # peft imports it, also in runs without QLoRA
     if not sys.stderr.isatty():
         logging.disable_progress_bar()
     _refuse_hub_kernels()
@@ -46,7 +46,7 @@ def keep_kernels_in(directory: Path) -> None:
 
 def _refuse_hub_kernels() -> None:
     """Covers what `load_model` cannot: bitsandbytes fetches a kernel on a Mac and, once imported,
-    on a CPU with AVX-512 BF16, and RWKV on NVIDIA cards. If that fails, they use their own code."""
+    on a CPU with AVX-512 BF16, and RWKV on NVIDIA GPUs. If that fails, they use their own code."""
     import kernels  # comes with transformers
     from transformers.integrations import hub_kernels
 

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 def time_with_sleep() -> float:
-    """Returns monotonic seconds that, unlike Linux's usual ones, go on during a suspend."""
+    """Returns monotonic seconds that, unlike Linux's usual ones, advance during a suspend."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
@@ -77,8 +77,8 @@ class LagMonitor:
 class Watchdog:
     """A thread that logs all stacks when `ticks` stays the same.
 
-    Not faulthandler's, which reads stacks while the other threads run: a daemon that went on after
-    a SIGSTOP, when its watchdog was overdue, died of that with a segmentation fault.
+    Not faulthandler's, which reads stacks while the other threads run: that can segfault a
+    daemon that resumes after a SIGSTOP with its watchdog overdue.
     """
 
     def __init__(self) -> None:

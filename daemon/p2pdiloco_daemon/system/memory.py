@@ -52,7 +52,7 @@ def system_makes_room(needed_bytes: int) -> bool:
 
 
 def free_memory_bytes(device: str) -> int:
-    """The bytes that a device can still allocate. On a card it creates a context for this process.
+    """The bytes that a device can still allocate. On a GPU it creates a context for this process.
     The host's figure stands in for that of a device that tells none."""
     if device == "cpu":
         return free_host_bytes()

@@ -53,7 +53,7 @@ class OutputQueue:
             self._changed.notify_all()
 
     def start(self) -> bool:
-        """Starts writing, or goes on. Returns False at the limit of threads."""
+        """Starts writing, or resumes. Returns False at the limit of threads."""
         # The thread inherits this mask, so it never gets a signal that the main thread holds.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:

@@ -68,7 +68,7 @@ def test_an_unfinished_model_is_told_with_its_share_and_what_to_do() -> None:
     assert "not the final model of the run (40 %, 400 of 1,000 tokens merged)" in doubt(first_peer)
     assert "restart the bootstrap peer" in doubt(first_peer)
     with lock_directory(first_peer):
-        assert "the run goes on" in doubt(first_peer)
+        assert "the run continues" in doubt(first_peer)
     with lock_directory(first_peer := SavedRun.named("b").first_peer(4)):
         assert "have one of them run `p2pdiloco join`" in doubt(first_peer)
     assert "(30 %" in doubt(SavedRun.named("c").node(3, "left"))

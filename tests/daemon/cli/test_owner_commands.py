@@ -135,7 +135,7 @@ def test_the_members_tokens_add_up_to_the_total(
 def test_a_faulty_member_goes_by_its_invites_name(run: Run) -> None:
     entry = MemberEntry(peer="member-3fKq9xZa", invite="a" * 64, invite_name="bob", accusation="x")
     write_members(run.files.directory, MembersFile(members=(entry,)))
-    assert "bob (3fKq9xZa) is taken to be faulty: x" in run.say("members")
+    assert "bob (3fKq9xZa) is flagged as faulty: x" in run.say("members")
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])

@@ -90,7 +90,7 @@ def test_another_job_gets_another_file_and_both_are_found_again(
 
 
 def test_options_that_forget_the_files_model_do_not_train_from_scratch() -> None:
-    with pytest.raises(UserError, match=r"go on with that one: p2pdiloco train chats\.toml"):
+    with pytest.raises(UserError, match=r"resume that one: p2pdiloco train chats\.toml"):
         spec_file(f"{spec_file(JOB)} --data more")
 
 

@@ -141,7 +141,7 @@ def test_a_first_peer_that_cannot_hold_the_model_says_who_can_score(
     manifest = Manifest(task="text", files=(), footprint=footprint, versions={})
     options = options_of(FOLLOWED, tmp_path, manifest)
     (tmp_path / SIGNED_SPEC_FILE).write_bytes(options.signed.pack())
-    said = "only while a `p2pdiloco join` on this machine scores for it: to score by itself, the mo"
+    said = "only while a `p2pdiloco join` on this machine evaluates for it: to do so itself, the mo"
     assert said in welcome_of(options)
 
 

@@ -140,7 +140,7 @@ def test_a_node_that_ends_during_a_score_fails_it_with_the_reason(play: Play) ->
         async with machine.node():
             score = asyncio.create_task(machine.own.examine(MODEL, ScoreOptions()))
             await until(lambda: machine.num_asked)
-        with pytest.raises(ConnectionError, match="node ended during the score"):
+        with pytest.raises(ConnectionError, match="node ended during the evaluation"):
             await score
 
     play(scene)

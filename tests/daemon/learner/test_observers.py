@@ -68,7 +68,7 @@ def test_a_score_is_made_of_smaller_pieces_or_else_skipped_with_a_reason(
     assert evaluator.score() is None and scene.model.training
     (remark,) = scene.heard()
     LearnerReport().take(remark, 0.0)
-    assert "held-out score is skipped: it ran out of memory" in caplog.text
+    assert "held-out evaluation is skipped: it ran out of memory" in caplog.text
 
 
 def test_each_change_of_the_fit_and_each_remark_is_told_once(scene: Scene) -> None:

@@ -106,7 +106,7 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
         for _ in range(50):
             late.step()
         late_node.kill()
-        train_until("a word", lambda: "is gone; training goes on alone" in late.said[-1], *both)
+        train_until("a word", lambda: "is gone; training continues alone" in late.said[-1], *both)
         late_node = run.node("late")
         train_until("a new attachment", lambda: "attached again" in late.said[-1], *both)
 
@@ -175,7 +175,9 @@ def test_a_script_trains_on_through_a_pause_and_does_not_undo_leave(
         node = run.node("guest")
         script, where = Script(node, seed=1), ["--dir", str(node.directory)]
         assert main(["pause", *where]) == 0
-        train_until("a word", lambda: "training goes on alone" in "".join(script.said), script.step)
+        train_until(
+            "a word", lambda: "training continues alone" in "".join(script.said), script.step
+        )
         assert main(["resume", *where]) == 0
         wait_until("the model", node.versions)
         train_until("a new attachment", lambda: "attached again" in script.said[-1], script.step)

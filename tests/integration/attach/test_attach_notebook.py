@@ -65,7 +65,7 @@ def test_the_owner_gets_what_a_member_learns_after_it(
     earlier = Script(start="run.toml")
     earlier.train_for_merges(earlier.step)
     owner = Script(start="run.toml")  # the cell again
-    assert not earlier.swarm.is_attached and owner.was_told("going on with the run in")
+    assert not earlier.swarm.is_attached and owner.was_told("resuming the run in")
 
     member = Script(invite=owner.swarm.invite, directory="member")
     with owner.swarm, member.swarm:

@@ -166,7 +166,7 @@ def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
 ) -> None:
     out = tmp_path / 'Ada\'s "$(model)"'
     assert export(member, out, "--gguf", "--no-evaluate") == 0
-    command = capsys.readouterr().out.partition("in 4 bits: ")[2]
+    command = capsys.readouterr().out.partition("for 4-bit: ")[2]
     small, modelfile = out / "a-q4_k_m.gguf", out / "Modelfile.q4_k_m"
     assert shlex.split(command) == [
         *("llama-quantize", str(out / "a-f16.gguf"), str(small), "q4_k_m", "&&"),

@@ -205,7 +205,7 @@ def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch)
     text = "\n".join(unloaded.report.lines())
     assert text.startswith("verdict  the run can be signed; no step was tried")
     assert "(2 bytes are free)" in text and "it was not checked that" in text
-    assert "step     not tried" in text and "not rebuilt" in text and "4 gaming cards" in text
+    assert "step     not tried" in text and "not rebuilt" in text and "4 gaming GPUs" in text
 
 
 def test_a_file_beyond_the_memory_has_a_skeleton() -> None:
@@ -299,7 +299,7 @@ def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     verdict, swarm, *_ = report.lines()
     assert verdict == "verdict  the run can be trained; see 1 warning below"
     assert swarm.endswith("are unlikely to beat one alone on any uplink")
-    assert "\nmembers  card of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
+    assert "\nmembers  GPU of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
 
 
 def test_the_rate_is_compared_with_the_width_of_the_model() -> None:

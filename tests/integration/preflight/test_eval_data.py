@@ -76,7 +76,7 @@ def test_paths_are_written_relative_to_the_spec() -> None:
         (("--eval-data", "some/dataset"), "--eval-data some/dataset: no such file"),
         (("--own-data",), "cannot be combined with --own-data"),
         (("--task", "vision", "--data", "base"), "not for vision"),
-        (("--model", "base", "--code", "val.jsonl"), "not for rl"),
+        (("--model", "base", "--code", "val.jsonl"), "not for RL"),
     ],
 )
 def test_new_refuses_it_where_it_cannot_work(

@@ -28,7 +28,7 @@ further = partial(pytest.param, marks=pytest.mark.exhaustive)
     [
         ("torch.autograd backward stopped", "taking its first step"),
         (f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
-        (f"{LEARNER}.observers answers_of spinning", "scoring"),
+        (f"{LEARNER}.observers answers_of spinning", "evaluating"),
         further("torch.nn.functional linear spinning", "warming up"),
         further("torch seed deadlocked", "loading"),
         further("torch.autograd backward rank", "taking its first step"),
@@ -52,7 +52,7 @@ def test_a_hung_learner_is_restarted(
         async with learner_stage.open_stage(tmp_path, spec) as stage:
             stage.install_all(version=0)
             stage.learner.snapshot(0, 0)
-            if words == "scoring":
+            if words == "evaluating":
                 with pytest.raises(P2PDilocoError, match="the learner died"):
                     await stage.learner.examine(stage.values, wants_answers=True)
             died = await stage.next(Died)

@@ -71,7 +71,7 @@ def find_start(arguments: Namespace) -> Start:
     tokenizer = model if earlier.has_tokenizer(folder) else tokenizer
     if lora and arguments.adapter != "none":
         notes.append(
-            f"the run goes on training the adapter {model}, on its base {checkpoint}; it may "
+            f"the run continues training the adapter {model}, on its base {checkpoint}; it may "
             "forget what --data does not repeat"
         )
         lora = lora.model_copy(update={"start": checkpoint_of(model, base)})

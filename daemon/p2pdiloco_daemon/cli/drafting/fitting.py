@@ -48,7 +48,7 @@ def has_config(checkpoint: str, base: Path) -> bool:
 
 
 def _survey(request: SurveyRequest) -> Survey:
-    """Uses a child, since `train` goes on to run a peer, unless the libraries are here already."""
+    """Uses a child, since `train` then runs a peer, unless the libraries are here already."""
     if "transformers" in sys.modules:
         from p2pdiloco_daemon.preflight.survey import survey
 

@@ -44,7 +44,7 @@ def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) 
     for name, (metavar, words) in _FLAGS.items():
         flag, nargs = f"--{name.replace('_', '-')}", "+" if takes_words else None
         group.add_argument(flag, action=_Checked, nargs=nargs, metavar=metavar, help=words)
-    # These abbreviated --threads and --help before there were --traffic and --hours.
+    # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
     group.add_argument("--t", dest="threads", action=_Checked, help=argparse.SUPPRESS)
     group.add_argument("--h", action="help", help=argparse.SUPPRESS)
 

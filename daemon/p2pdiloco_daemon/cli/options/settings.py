@@ -84,7 +84,7 @@ def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
             "base or the merged model as --model"
         )
     if draft.rl and "inner.batch_size" in settings:
-        raise UserError("--batch-size is not for rl; --set rl.num_groups=N sets a step's prompts")
+        raise UserError("--batch-size is not for RL; --set rl.num_groups=N sets a step's prompts")
     return with_keys(draft, settings, "the options") if settings else draft
 
 

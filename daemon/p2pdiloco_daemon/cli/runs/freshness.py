@@ -105,9 +105,9 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
 def _advice(source: LocalPeer, is_at_end: bool) -> str:
     members = (read_members(source.directory) or MembersFile()).members
     if source.is_running and (source.is_node or any(each.is_alive for each in members)):
-        return "the run goes on, so export again once it is finished"
+        return "the run continues, so export again once it is finished"
     if source.is_node:
-        return "`p2pdiloco join` fetches what the others have learnt since, and goes on"
+        return "`p2pdiloco join` fetches what the others have learnt since, and resumes"
     fetch = "keep the bootstrap peer running" if source.is_running else "restart the bootstrap peer"
     doubt = "no member has confirmed it as the last. " if is_at_end else ""
     if not members:

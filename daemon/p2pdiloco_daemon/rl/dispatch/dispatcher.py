@@ -1,4 +1,4 @@
-"""Dispatches the rollouts of an rl run while this node is elected.
+"""Dispatches the rollouts of an RL run while this node is elected.
 
     wait --elected--> roll out --all have ended--> share --next version--> wait
                            ^----a forged turn-----|

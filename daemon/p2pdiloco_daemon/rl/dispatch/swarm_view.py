@@ -1,6 +1,6 @@
 """The dispatcher's view of the core: the election and the membership.
 
-In an rl run the model is one fragment, so a step is a version of it: whoever makes the next version
+In an RL run the model is one fragment, so a step is a version of it: whoever makes the next version
 dispatches the rollouts for it.
 """
 

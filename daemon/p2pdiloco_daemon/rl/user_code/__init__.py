@@ -1,4 +1,4 @@
-"""An rl task written by a run's owner: prompts, and code in a subprocess.
+"""An RL task written by a run's owner: prompts, and code in a subprocess.
 
 `task.py` is the daemon's view of it. Once the member has given `consent.py`, `code_process.py`
 starts `child.py`, the only process that runs the code. The child and the modules that it imports

@@ -50,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> Iterator[Task]:
-    """Yields the task of any rl run. With `held_out`, seeds pick the rows that training never
+    """Yields the task of any RL run. With `held_out`, seeds pick the rows that training never
     draws; a task without rows has only its seeds to tell them apart. Raises UserError."""
     if spec.code_digest is None:
         yield task_of(spec)

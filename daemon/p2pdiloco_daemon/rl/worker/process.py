@@ -135,7 +135,7 @@ class RolloutProcess:
         turns: Turns | None = None,
         clock: Clock = time.perf_counter,
     ) -> None:
-        """`length_max` is the sequence length of training. Only rl runs have `turns`."""
+        """`length_max` is the sequence length of training. Only RL runs have `turns`."""
         self._length_max = length_max
         self._control = control
         self._memory = memory

@@ -141,7 +141,7 @@ class LocalWorker(Worker):
     ) -> list[Verdict]:
         """Returns the verdict on each packed episode; `ended` says whether it must be
         complete or partial. Episodes at the indices `replayed` are also recomputed, as far as the
-        current policy chose their tokens. Raises RolloutsBusy, or TurnRefused outside rl runs."""
+        current policy chose their tokens. Raises RolloutsBusy, or TurnRefused outside RL runs."""
         found: list[Verdict] = []
         for first in range(0, len(episodes), CHECKS_AT_ONCE):
             part = episodes[first : first + CHECKS_AT_ONCE]

@@ -1,7 +1,7 @@
 """Supervises the rollout process, updates its policy, relays completions.
 
 The process is restarted when it dies or hangs, for example in an environment that never returns.
-Pending requests then fail, and are not retried. Turns of rl runs are in `trajectories`.
+Pending requests then fail, and are not retried. Turns of RL runs are in `trajectories`.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ machine stalls, so it earns no longer pause."""
 POLL_S = 0.5
 """The interval between checks for a newer policy."""
 RL_POLL_S = 0.1
-"""An rl run generates nothing until the newest policy is installed, so it checks more often."""
+"""An RL run generates nothing until the newest policy is installed, so it checks more often."""
 
 VLLM_DEATHS_MAX = 3
 """After so many crashes or hangs of a worker with vLLM, the built-in engine takes over."""

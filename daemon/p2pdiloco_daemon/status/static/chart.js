@@ -23,7 +23,7 @@ const RUN_CHART = {
   training: null,
   over: "tokens merged",
   at: (x) => `at ${whole.format(x)} tokens`,
-  empty: "The curve begins once a merged model is scored.",
+  empty: "The curve begins once a merged model is evaluated.",
 };
 const REWARD_CHART = {
   ...LOSS_CHART,
@@ -249,7 +249,7 @@ function learnerScores({ overview, learning, state, loss_curve: losses }) {
 
 function precisionNote(all = []) {
   if (all.length > 1) return `Points in ${all.join(" and ")} are not comparable; the figures above are in ${all.at(-1)}.`;
-  return all.length && all[0] !== "float32" ? `Scores are in ${all[0]}.` : "";
+  return all.length && all[0] !== "float32" ? `Evaluation is in ${all[0]}.` : "";
 }
 
 function wordsFor(status) {

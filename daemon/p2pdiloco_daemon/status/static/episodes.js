@@ -1,4 +1,4 @@
-// The recent episodes of an rl run. What a model or an environment wrote enters as text nodes only.
+// The recent episodes of an RL run. What a model or an environment wrote enters as text nodes only.
 
 import { whole, plural, byId, el, fill } from "./text.js";
 

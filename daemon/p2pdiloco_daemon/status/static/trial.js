@@ -56,7 +56,7 @@ export const trial = {
   draw() {
     const isReady = this.isServing && this.model;
     const chats = this.model?.chats;
-    const why = chats ? "Chat with the model as it is trained so far." : "Begin a text, and the model goes on with it, as it is trained so far.";
+    const why = chats ? "Chat with the model as it is trained so far." : "Begin a text, and the model continues it, as it is trained so far.";
     setText("trial-why", isReady ? why : "The worker that generates text is starting.");
     setText("trial-send", this.running ? "Stop" : chats ? "Send" : "Continue");
     byId("trial-text").placeholder = chats ? "Your message" : "The start of a text";

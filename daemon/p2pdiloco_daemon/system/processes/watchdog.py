@@ -1,4 +1,4 @@
-"""Detects a hung child: a learner, a rollout worker or a scorer.
+"""Detects a hung child: a learner, a rollout worker or an evaluation.
 
 A child is hung once it has had work and made no progress until its deadline. Polls are counted, not
 seconds, so a machine may sleep. docs/explanation/failures.md has the deadlines.
@@ -15,7 +15,7 @@ import psutil
 
 POLL_S = 2.0
 HEARTBEAT_S = 5.0
-"""The interval at which a child that waits or scores reports."""
+"""The interval at which a child that waits or evaluates reports."""
 STOPPED_S = 20.0
 """The deadline of a process that a signal has stopped, which no slow machine explains."""
 DEADLINE_S = 60.0
@@ -26,7 +26,7 @@ MARGIN, SILENCES_KEPT = 10, 32
 LENGTHY_IDLE, LENGTHY_BUSY = 2, 10
 """The deadlines that a lengthy activity may spend asleep, or computing."""
 SCORING_DOUBLINGS_MAX = 2
-"""A score reports after each layer, so a slow one needs no more, and others wait for it."""
+"""An evaluation reports after each layer, so a slow one needs no more, and others wait for it."""
 
 BUSY_CORES, BUSY_BYTES = 0.02, 1 << 15
 """Less than this in a poll is the noise of background threads."""
@@ -40,7 +40,7 @@ class Activity(Enum):
     FIRST_STEP = "taking its first step"
     TRAINING = "training"
     SAVING = "saving"
-    SCORING = "scoring"
+    SCORING = "evaluating"
     PLAYING = "playing held-out tasks"
     GENERATING = "generating"
     WAITING = "exchanging fragments or waiting"

@@ -1,7 +1,7 @@
 """`Backend` over a vLLM server: one streamed completion for each running request.
 
 vLLM batches, caches and drafts by itself, so a step only collects what has arrived. The event loop
-runs during calls alone. New weights interrupt the completions, which go on as new ones.
+runs during calls alone. New weights interrupt the completions, which continue as new ones.
 
 The server gives no whole logits, so replays use the worker's own model.
 """

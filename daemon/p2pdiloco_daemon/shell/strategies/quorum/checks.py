@@ -1,4 +1,4 @@
-"""Keeps a fallback and scores the swarm's model, for a check of lone work."""
+"""Keeps a fallback and evaluates the swarm's model, for a check of unwitnessed work."""
 
 import asyncio
 import math
@@ -10,7 +10,7 @@ from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import logging_store_errors
 
 DEADLINE_S = 600.0
-"""The longest wait for a whole model. The score has a deadline of its own."""
+"""The longest wait for a whole model. The evaluation has a deadline of its own."""
 POLL_S = 0.05
 
 

@@ -55,7 +55,7 @@ class QuorumHandlers(StrategyHandlers):
             case actions.DropFallback():
                 self._shell.start(self._checks.drop_fallback(), "drop the fallback")
             case actions.ScoreModel():
-                self._shell.start(self._checks.score(), "score the model")
+                self._shell.start(self._checks.score(), "evaluate the model")
             case actions.DropRound(round_id):
                 self._storage.rounds.drop(round_id)
             case actions.CommitRecord(record):
@@ -195,7 +195,7 @@ class Screener:
         self._responses = [Responses(SystemRandom()) for _ in shell.storage.replica.fragments]
 
     def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
-        """Starts screening a round. It skips rl, where an honest step may have no gradient, and
+        """Starts screening a round. It skips RL, where an honest step may have no gradient, and
         buffers, whose change follows the data and not the steps."""
         fragment = self._shell.storage.replica.fragments[action.round.fragment]
         abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
