@@ -75,8 +75,7 @@ class Probe:
     """The result, unless the probe failed."""
     sent_bytes: int = 0
     round_trip_s: float = ROUND_TRIP_MAX_S
-    """The shortest known round trip. The pings may all wait in a queue, so the caller may know
-    one."""
+    """The shortest known round trip. The caller may know one, as all pings may be queued."""
     receivers: list[str] = field(default_factory=list)
     """Those who share the next upload: at first `peer`, and more if the node is a relay."""
     _trips_s: dict[str, float] = field(default_factory=dict)

@@ -37,7 +37,7 @@ RATE_MIN = 16 * 1024.0
 BURST_S = 0.25
 """The bucket holds what leaves in so much time."""
 WRITE_S = 0.1
-"""With writes this short, each of 100 concurrent bodies moves within the receiver's 10 s timeout.
+"""With writes this short, each of 100 concurrent bodies moves within its 10 s timeout.
 """
 MEASURED_S = 3.0
 """Throughput is measured over this long, and a new rate gets as long to take effect."""
@@ -48,8 +48,7 @@ TRIPS_KEPT_S = 5.0
 BEST_KEPT_S = 300.0
 """The best round trip to a peer is looked for among those of five minutes: routes change."""
 BEST_MAX_S = 0.5
-"""A longer round trip is no baseline, unless pings take as long: the link was full from the
-start."""
+"""A longer round trip is no baseline unless pings take as long: the link was full all along."""
 PEERS_MAX = 256
 
 LIGHT_SHARE = 0.5

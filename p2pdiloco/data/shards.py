@@ -117,8 +117,7 @@ class ShardFile(Sequence[E]):
 
     @classmethod
     def write(cls, path: Path, form: tuple[int, int], rows: list[bytes]) -> None:
-        """Writes a shard. `form` is the two numbers of the header that say how the rows are
-        read."""
+        """Writes a shard. `form` is the header's two numbers that say how the rows are read."""
         body = b"".join([_SHAPE.pack(*form, len(rows)), row_offsets(rows), *rows])
         with path.open("xb") as file:
             file.writelines([_PREAMBLE.pack(cls.MAGIC, zlib.crc32(body)), body])

@@ -78,8 +78,7 @@ def write_beside_adapter(origin: Origin, folder: Path) -> None:
 
 
 def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
-    """Sets the dtype wherever the config names one, since transformers 5 loads the weights in
-    it."""
+    """Sets the dtype wherever the config names one, as transformers 5 loads the weights in it."""
     name = str(dtype).removeprefix("torch.")
     for table in (config, *(each for each in config.values() if isinstance(each, dict))):
         table.update({key: name for key in ("dtype", "torch_dtype") if table.get(key)})

@@ -113,8 +113,8 @@ class LocalModel(LocalFragments):
         self._optimizer.zero_grad()
 
     def _end_step(self, num_tokens: int) -> int:
-        """Applies the gradient and returns `num_tokens`, or 0 if it is not finite and is
-        skipped."""
+        """Applies the gradient and returns `num_tokens`, or skips a non-finite one and returns
+        0."""
         return self._update(num_tokens) if self._clip() else 0
 
     def _clip(self) -> bool:

@@ -59,7 +59,6 @@ def prediction_distance(p: npt.NDArray[np.float32], q: npt.NDArray[np.float32]) 
 
 
 def _kl_bits(p: npt.NDArray[np.float32], middle: npt.NDArray[np.float32]) -> float:
-    """Returns the mean KL divergence in bits. Tokens with a float32 probability of 0 add
-    nothing."""
+    """Returns the mean KL divergence in bits. Tokens whose float32 probability is 0 add nothing."""
     ratio = np.divide(p, middle, out=np.ones_like(p), where=(p > 0) & (middle > 0))
     return float((p * np.log2(ratio)).sum(axis=1, dtype=np.float64).mean())

@@ -80,8 +80,7 @@ def forget_shapes(device: torch.device) -> None:
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """Whether an error is an OOM. Only CUDA has a type for it; the other allocators say it in
-    words."""
+    """Whether an error is an OOM. Only CUDA has a type for it; other allocators say it in words."""
     words = ("can't allocate memory", "out of memory", "std::bad_alloc")
     is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
     return is_typed or any(word in str(error) for word in words)

@@ -23,8 +23,8 @@ from p2pdiloco.spec import IMAGE_SIZE_MAX
 
 
 class ImageProcessing:
-    """A split image processor. Raises UserError if it cannot be split, or has no fixed output
-    size."""
+    """A split image processor. Raises UserError if it cannot be split, or its output size
+    varies."""
 
     def __init__(self, processor: Any) -> None:
         self._processor = processor

@@ -157,8 +157,7 @@ def _source_of(module: nn.Module) -> str | None:
 
 
 def _adapter_of(module: nn.Module, state: ModuleState) -> ModuleAdapter | None:
-    """Returns the model's adapter, if it has exactly one and peft saves it as some of its
-    tensors."""
+    """Returns the model's adapter, if it has just one and peft saves it as some of its tensors."""
     configs = getattr(module, "peft_config", None)
     if not (isinstance(configs, dict) and len(configs) == 1):
         return None

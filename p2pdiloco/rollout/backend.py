@@ -77,8 +77,7 @@ class Backend(Protocol):
         """Sequences of this length that run at once."""
 
     def submit(self, request: Request) -> None:
-        """Queues a request. Raises `QueueFull` if too many wait, `ValueError` if it can never
-        run."""
+        """Queues a request. Raises `QueueFull` if too many wait, `ValueError` if it cannot run."""
 
     def cancel(self, request_id: str) -> None:
         """Cancels a request, which the next step reports. Unknown or finished ids are ignored."""

@@ -134,8 +134,7 @@ class _NameAndJson:
 
 
 class _NameAndPairs:
-    """A body of a name and pairs. Values are bare text, so the tool's schema tells which are
-    JSON."""
+    """A body of a name and pairs. Values are bare text; the tool's schema tells which are JSON."""
 
     def __init__(self, probe: str) -> None:
         parts = re.split(f"{NAME}|{KEY}|{VALUE}|{OTHER_KEY}|{OTHER_VALUE}", probe)

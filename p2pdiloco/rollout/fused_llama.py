@@ -35,8 +35,7 @@ Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
 
 
 def lean_pass(model: PreTrainedModel) -> Pass | None:
-    """Returns the fused pass, if the model is a Llama, with or without LoRA. Joins weights in
-    place."""
+    """Returns the fused pass for a Llama, with or without LoRA. Joins weights in place."""
     config = model.config
     plain = (
         type(model) is LlamaForCausalLM

@@ -39,8 +39,7 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 @torch.no_grad()
 def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple[Pass, TieBreaker]:
-    """Prepares the model in place. Raises UserError unless the engine computes what the model
-    does."""
+    """Prepares the model in place. Raises UserError unless the engine computes what it does."""
     if is_exact and not traits_of(model.device).has_float64:
         raise UserError(
             f"exact rollouts need float64, which {model.device.type} lacks; move the model to the "

@@ -20,8 +20,7 @@ class Scheduler:
         self.running: list[Running] = []
 
     def add(self, request: Request) -> None:
-        """Queues a request. Raises `QueueFull`, or `ValueError` for a request that can never
-        run."""
+        """Queues a request. Raises `QueueFull`, or `ValueError` if it can never run."""
         if not self._cache.could_admit(request.length_max):
             raise too_long(request, self._cache.num_slots_max)
         require_place(request, self.waiting, self.running, self._num_waiting_max)

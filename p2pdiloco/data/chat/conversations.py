@@ -86,8 +86,7 @@ def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
 
 
 def _joined(asked: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
-    """Joins prompt and answer without repeats: preference data often has one in the other's
-    column."""
+    """Joins prompt and answer without repeats: preference data often has one in the other."""
     if not is_pair:
         return asked + answer
     questions = {str(each.message["content"]) for each in answer if each.role == "user"}

@@ -37,7 +37,7 @@ def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conv
 
 
 def _without_middle(value: JsonValue, size: int) -> JsonValue:
-    """Cuts the middle of long texts. The end and the think block stay, since templates look at
+    """Cuts the middle of long texts. The end and the think block stay, since templates read
     them."""
     if not isinstance(value, str) or len(value) <= 2 * size:
         return value

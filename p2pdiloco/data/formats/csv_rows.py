@@ -145,8 +145,7 @@ def _parsed(
 
 
 def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
-    """Yields candidate headers: lines with known columns and more cells than those directly
-    above."""
+    """Yields candidate headers: lines with known columns and more cells than those just above."""
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
         names = _names(line, delimiter)

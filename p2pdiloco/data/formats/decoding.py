@@ -122,8 +122,7 @@ def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
 
 
 def _is_utf8(sample: bytes) -> bool:
-    """Whether it is UTF-8, even if damaged: a legacy encoding would garble all intact
-    characters."""
+    """Whether it is UTF-8, even if damaged: a legacy encoding would garble the intact text."""
     valid = sample.decode(errors="ignore")
     num_invalid = len(sample) - len(valid.encode())
     return len(valid) - len(valid.encode("ascii", errors="ignore")) >= num_invalid

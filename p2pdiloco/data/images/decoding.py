@@ -78,8 +78,7 @@ def _decoded(file: IO[bytes]) -> Decoded:
 
 
 def _in_8_bits(image: Image.Image) -> Image.Image:
-    """Scales to 8 bits. Pillow's own conversion clips at 255, which turns most 16-bit images
-    white."""
+    """Scales to 8 bits. Pillow's conversion clips at 255, which turns most 16-bit images white."""
     values, white = np.asarray(image, np.float32), 1 if image.mode == "F" else 65535
     if not (values.min() >= 0 and values.max() <= white):
         raise RowError(f"an image with values outside 0 to {white}; convert it to 8 or 16 bits")

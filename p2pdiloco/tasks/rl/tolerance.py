@@ -27,8 +27,7 @@ SHORTFALL_MAX = 3.0
 LOGPROB_SLACK = 0.5
 """Bf16 stays within this for all but one token in some thousands."""
 BEYOND_DOUBT = 2.0
-"""A turn that exceeds the limits by this factor exceeds them for every verifier, however it
-rounds."""
+"""A turn that exceeds the limits by this factor fails at every verifier, however it rounds."""
 EXPERTS_FACTOR = 4.0
 """How much more a mixture of experts may fall short, since rounding changes which experts run. It
 is an assumption, not measured on a trained model."""
