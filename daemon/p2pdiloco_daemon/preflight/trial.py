@@ -192,7 +192,11 @@ def _room_for_base(spec: RunSpec) -> Room:
         fit = Fit(room.precision, 1, gradient_checkpointing=True)
         return learner_bytes(spec, fit, traits_of(room.device))
 
-    return find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
+    room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
+    if room == Room("cpu", "bf16"):  # widening it on each use would slow the step that is timed
+        with suppress(NoRoom):
+            return find_room(["float32"], lambda room: 2 * needed_bytes(room), "cpu")
+    return room
 
 
 def _segments_folder(request: TrialRequest) -> Path | None:

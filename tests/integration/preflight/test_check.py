@@ -4,6 +4,7 @@ import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import psutil
@@ -206,6 +207,20 @@ def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch)
     assert text.startswith("verdict  the run can be signed; no step was tried")
     assert "(2 bytes are free)" in text and "it was not checked that" in text
     assert "step     not tried" in text and "not rebuilt" in text and "4 gaming GPUs" in text
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_base_in_16_bits_is_timed_as_a_member_holds_it_if_there_is_room(
+    has_room: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_checkpoint(BASE, tiny_model().to(torch.bfloat16))
+    if not has_room:
+        needed = learner_bytes(start(LORA).spec, Fit("float32", 1, True))
+        monkeypatch.setattr(room, "free_memory_bytes", lambda _: needed / USABLE_SHARE + 1)
+    widen = Mock(wraps=room._widen_on_use)
+    monkeypatch.setattr(room, "_widen_on_use", widen)
+    assert check(LORA).report.step.precision == "float32"
+    assert widen.called != has_room
 
 
 def test_a_file_beyond_the_memory_has_a_skeleton() -> None:
