@@ -201,7 +201,7 @@ class CoreState:
     # Kept by `verdicts.py` and the auditor.
     evidence: Evidence = field(default_factory=Evidence)
     faulty: dict[PeerId, Accusation] = field(default_factory=dict)
-    """The keys that are taken to be faulty, which may include ours; all of a flagged invite."""
+    """The keys that are flagged as faulty, which may include ours; all of a flagged invite."""
     proofs: dict[PeerId, Record] = field(default_factory=dict)
     """For each member that is proven faulty, a false record that it has signed."""
     audits: Counter[str] = field(default_factory=Counter)

@@ -1,4 +1,4 @@
-"""Keeps the list of the members that are taken to be faulty.
+"""Keeps the list of the members that are flagged as faulty.
 
 Where several invites are known, an invite has one vote, and its keys are flagged together.
 """
@@ -30,7 +30,7 @@ def update(node: CoreState) -> None:
     for peer in [peer for peer in node.faulty if peer not in flagged]:
         if node.is_alive(peer) and not node.is_ending:
             del node.faulty[peer]
-            node.note(f"{short_id(peer)} is no longer taken to be faulty")
+            node.note(f"{short_id(peer)} is no longer flagged as faulty")
         elif peer != node.me and peer not in node.membership.members:
             del node.faulty[peer]
     for peer, accusation in flagged.items():
@@ -95,5 +95,5 @@ def flag(node: CoreState, peer: PeerId, accusation: Accusation) -> None:
     before = node.faulty.get(peer)
     if before is None or before.proof != accusation.proof:
         who = "this node" if peer == node.me else short_id(peer)
-        node.note(f"{who} is taken to be faulty and is left out: {accusation.reason}")
+        node.note(f"{who} is flagged as faulty and is left out: {accusation.reason}")
     node.faulty[peer] = accusation

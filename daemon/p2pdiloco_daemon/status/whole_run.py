@@ -26,7 +26,7 @@ class Completion:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
-    members_only: Annotated[bool, Metric("members_only", "1 if only members are served.")]
+    members_only: Annotated[bool, Metric("members_only", "Whether only members are served.")]
     words: str
     addresses: Sequence[str] = ()
     """This node's addresses, for a newcomer's `join --via`."""

@@ -18,7 +18,7 @@ class Fit:
 
     precision: str
     micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
-    gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "1 if it is on.")]
+    gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "Whether it is on.")]
     reason: str
     words: Annotated[str, Figure("Computes in", "text", "setup", "({reason})")]
 

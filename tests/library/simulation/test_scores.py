@@ -1,4 +1,4 @@
-"""An evaluation leads to no further ones, and the bootstrap peer keeps to a learner's budget."""
+"""An evaluation leads to no further ones, and the bootstrap peer keeps to its budget."""
 
 from dataclasses import replace
 from itertools import pairwise
