@@ -68,7 +68,7 @@ class Revert:
     version: int
     reason: str
     deadline: float | None
-    """When the fragment resumes as it is. An order of the owner has none."""
+    """When the search ends, and the fragment stays as it is. An order of the owner has none."""
     cause: RevertCause = RevertCause.UNSOUND
 
 

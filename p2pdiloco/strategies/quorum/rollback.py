@@ -21,7 +21,7 @@ from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 REVERT_S = 20.0
-"""How long a rollback waits for a sound lineage, before the fragment resumes as it is."""
+"""How long a rollback waits for a sound lineage, before the fragment stays as it is."""
 USURPED_WINDOW = 64
 
 
@@ -89,7 +89,7 @@ class Rollbacks:
             revert.deadline = max(revert.deadline, node.now + REVERT_S)  # it waits its turn
         if node.now > revert.deadline:
             register.revert = None
-            node.note(f"fragment {register.index} resumes as it is: nobody has an earlier state")
+            node.note(f"fragment {register.index} stays as it is: nobody has an earlier state")
 
     def _check_usurped(self, register: QuorumRegister, chain: Chain) -> None:
         if self.node.end.sealed_by or not is_usurped(self.node, chain.records):

@@ -102,7 +102,7 @@ state refused              | fetching  | refused fetching_model        | refuse 
 state dead                 | error     | learner_dead                  | '/data/a.txt'
 swarm                      | training  | training                      | with 2 other nodes
 swarm offline refused      | training  | training                      | with 2 other nodes
-swarm loading              | starting  | learner_starting              | 2 other nodes go on
+swarm loading              | starting  | learner_starting              | 2 other nodes continue
 swarm loading early        | starting  | awaiting_start                | 2 of 3 members are ready
 first early                | starting  | awaiting_start                | 2 of 3 members are ready
 alone early offline        | starting  | awaiting_start isolated       | can be reached. The peers

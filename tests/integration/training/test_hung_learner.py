@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -69,6 +70,6 @@ def test_a_hung_learner_is_restarted(
     monkeypatch.setattr(Watchdog, "_charge", charge)
     monkeypatch.setattr(watchdog, "POLL_S", 0.1)
     monkeypatch.setattr(Learner, "module", "hanging_learner")
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
     asyncio.run(main())
     assert "in hang_here" in caplog.text
