@@ -25,6 +25,8 @@ def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
     """Returns a model's answers. A 16-bit base is widened only once, if there is ample memory."""
     distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
     prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
+    if not prompts:  # as for an image classifier, which cannot generate
+        return []
     has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
     with parametrize.cached() if has_room else nullcontext():
         answers = zip(prompts, task.answers(model, prompts, ANSWERS_S), strict=True)

@@ -25,6 +25,7 @@ from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.tasks.vision import VisionTask
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.learner.answers import answers_of
 from p2pdiloco_daemon.preflight.launch import TrialRequest
 from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
@@ -248,6 +249,7 @@ def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_mer
         photos.rename(tmp_path / "unseen")
         started.append(node := NodeProcess(tmp_path / "anna", invite, options=("--stay",)))
         assert "accuracy 100.0%" in wait_until("the end", lambda: line_with("the final model ("))
+        assert not line_with("failed")
         assert node.get()["learner"]["held_out_accuracy"] is not None
     finally:
         for daemon in started:
@@ -258,6 +260,12 @@ def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_mer
     assert all(weights[name].any() for name in weights if name.endswith("running_mean"))
     classify = transformers.pipeline("image-classification", model=str(tmp_path / "out"))
     assert [classify(photo(channel, 99))[0]["label"] for channel in (2, 1, 0)] == list(CLASSES)
+
+
+@pytest.mark.parametrize("preset", ["tiny-resnet", "tiny-vit"])
+def test_a_classifier_is_not_asked_for_answers(tmp_path: Path, preset: str) -> None:
+    task = Run(tmp_path, "--preset", preset).task
+    assert answers_of(task, task.model("float32")) == []
 
 
 def test_a_member_builds_the_signed_first_states_from_the_checkpoint(tmp_path: Path) -> None:
