@@ -15,7 +15,7 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     ShareFailed,
     ShareTaken,
 )
-from p2pdiloco_daemon.peers.client import Exchange, Refused
+from p2pdiloco_daemon.peers.client import Exchange, Refused, Unreachable
 from p2pdiloco_daemon.rl.dispatch import share_receiver as shares
 from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.shell.interface import Expected
@@ -43,14 +43,15 @@ class ShareSender:
     assignment: ShareAssignment | None = None
     _inbox: asyncio.Queue[Event] = field(default_factory=asyncio.Queue)
     """Bounded by the shares in flight: one per member."""
+    _unreachable: set[PeerId] = field(default_factory=set)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             peers = sorted(self._swarm.learners())
             queries = {peer: tasks.create_task(self._taken_by(peer)) for peer in peers}
         taken = {peer: got for peer in peers if (got := queries[peer].result()) is not None}
-        self.assignment = assignment = ShareAssignment(self._groups, self._inner_steps, taken)
-        loop = asyncio.get_running_loop()
+        assignment = ShareAssignment(self._groups, self._inner_steps, taken, self._unreachable)
+        self.assignment, loop = assignment, asyncio.get_running_loop()
         poll_at = loop.time()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -97,5 +98,7 @@ class ShareSender:
                 body = await self._exchange.get(peer, path, shares.GROUPS_BYTES_MAX)
             return shares.unpack_groups(body)
         except Expected as error:
+            if isinstance(error, Unreachable):
+                self._unreachable.add(peer)
             logger.debug("%s reports no share: %s", peer, error)
             return None

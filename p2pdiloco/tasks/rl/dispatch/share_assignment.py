@@ -103,10 +103,12 @@ class ShareAssignment:
         groups: Collection[int],
         inner_steps: int,
         taken: Mapping[PeerId, Collection[int]],
+        unreachable: Collection[PeerId] = (),
     ) -> None:
         """`groups` are those with episodes. `taken` lists what members accepted from a previous
-        dispatcher, empty shares too; unknown groups are ignored. A share lasts `inner_steps`."""
-        self._inner_steps = inner_steps
+        dispatcher, empty shares too; unknown groups are ignored. A share lasts `inner_steps`. The
+        `unreachable` get no groups at first, since the step may end before they count as gone."""
+        self._inner_steps, self._unreachable = inner_steps, unreachable
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
         self._unassigned = set(groups).difference(*self._taken_before.values())
         self._members: dict[PeerId, _Member] = {}
@@ -142,6 +144,7 @@ class ShareAssignment:
             taken = self._taken_before.get(peer)
             is_in = taken is not None or not self._has_assigned or learner.trains
             member = _Member(learner.life, now, now, needs_share=taken is None and is_in)
+            member.refuses = member.needs_share and peer in self._unreachable
             member.shares = [] if taken is None else [taken]
             self._members[peer] = member
         elif member.life != learner.life:

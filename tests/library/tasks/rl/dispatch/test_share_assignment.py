@@ -45,6 +45,19 @@ def test_who_gets_no_group_gets_an_empty_share_once() -> None:
     assert assignment.handle(seen(ANNA, BERT), 9.0) == []
 
 
+def test_who_cannot_be_reached_gets_no_groups_until_it_answers() -> None:
+    assignment = ShareAssignment(range(2), INNER_STEPS, {}, unreachable={BERT})
+    assert assignment.handle(seen(BERT), 0.0) == [SendShare(BERT, ())]
+    assignment.handle(ShareTaken(BERT, ()), 0.0)
+    assert assignment.handle(seen(BERT), 1.0) == [SendShare(BERT, (0, 1))]
+
+
+def test_the_others_get_the_groups_of_who_cannot_be_reached() -> None:
+    assignment = ShareAssignment(range(2), INNER_STEPS, {}, unreachable={BERT})
+    sent = assignment.handle(seen(ANNA, BERT), 0.0)
+    assert sent == [SendShare(ANNA, (0, 1)), SendShare(BERT, ())]
+
+
 def test_a_share_that_did_not_arrive_is_offered_again_after_a_while() -> None:
     assignment, _ = dealt(2, ANNA, BERT)
     assignment.handle(ShareTaken(ANNA, (0,)), 0.0)
