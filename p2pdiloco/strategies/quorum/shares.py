@@ -12,6 +12,9 @@ FRAGMENTS_READ, RECORDS_READ = 4, 2
 NEWCOMERS_SHARE = 1 / 12
 """The share of the run in which a newcomer has a part until its work is merged. The others may have
 shared out all that is left."""
+EVEN_PART_MIN = 1 / 32
+"""The least part, as a share of an even one. After an outage, the merges that are read may hold a
+single step of a member, which would then rest long before the end."""
 
 
 def share_left(node: QuorumState, tokens: float) -> float:
@@ -38,6 +41,7 @@ def _part_in(records: list[Record], node: QuorumState) -> float:
     if not (own := sum(record.tokens_of(node.me) for record in records)):
         return 0.0
     part = min(1.0, own / max(1, sum(record.tokens for record in records)))
+    part = max(part, EVEN_PART_MIN / node.num_learners)
     if any(record.groups for record in records):  # they do not name their members
         return part
     merged = {each.peer for record in records for each in record.contributors}

@@ -123,6 +123,10 @@ def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed:
     assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
 
 
+def test_a_member_that_the_last_merges_hardly_include_does_not_rest() -> None:
+    run_default_trial(236)
+
+
 def test_a_learner_s_reports_keep_their_order_through_overlapping_stalls() -> None:
     assert run_default_trial(60363).num_events
 
