@@ -158,6 +158,9 @@ class ModelCheck:
         is_new = register.index not in self._trial.heads and not work.has_lapsed_witness
         is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
         if is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1:
+            leader, term, attempt = node.synchronizer_of(register)
+            if leader and node.invite_of(leader) == work.invite:  # it opens no round on our head
+                register.fence = max(register.fence, (term, attempt + 1))
             return "it has merged alone while others can merge with each other"
         return ""
 

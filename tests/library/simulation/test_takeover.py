@@ -151,6 +151,10 @@ def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> Non
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
+def test_a_synchronizer_cannot_hold_up_a_fragment_until_its_own_merge_gets_a_trial() -> None:
+    assert not run_takeover_trial(5, ATTACKS[2]).shortfall
+
+
 @pytest.mark.parametrize("seed", [43, 78], ids=["it has led a whole fragment", "no speed yet"])
 def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
     assert run_takeover_trial(seed, ATTACKS[2], strategy="scaled").shortfall <= 0.05
