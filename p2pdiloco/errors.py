@@ -16,7 +16,7 @@ Every message says what happened, what was expected, what was got, and what to d
 
 import shlex
 import sys
-from importlib.util import find_spec
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 
@@ -81,6 +81,6 @@ def install_command(requirement: str) -> str:
     environment = Path(sys.prefix)
     if (environment / "pipx_metadata.json").exists():
         return shlex.join(["pipx", "inject", environment.name, requirement])
-    if find_spec("pip") is None:
+    if PathFinder.find_spec("pip") is None:  # the finder of setuptools would unload distutils
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, requirement])
     return shlex.join([sys.executable, "-m", "pip", "install", requirement])

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco import errors
 from p2pdiloco.errors import install_command
 
 ROOT = Path(__file__).parents[2]
@@ -41,9 +40,11 @@ def test_the_hint_is_for_the_tool_that_made_the_environment(
 ) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(sys, "executable", "/my env/python")
-    monkeypatch.setattr(errors, "find_spec", lambda name: object())
+    (packages := tmp_path / "packages").mkdir()
+    (packages / "pip.py").touch()
+    monkeypatch.setattr(sys, "path", [str(packages)])
     assert install_command("a>=1") == "'/my env/python' -m pip install 'a>=1'"
-    monkeypatch.setattr(errors, "find_spec", lambda name: None)
+    monkeypatch.setattr(sys, "path", [])
     assert install_command("a>=1") == "uv pip install --python '/my env/python' 'a>=1'"
     (tmp_path / "pipx_metadata.json").touch()
     assert install_command("a>=1") == f"pipx inject {tmp_path.name} 'a>=1'"
