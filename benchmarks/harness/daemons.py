@@ -204,7 +204,20 @@ class PagedDaemon(Daemon):
             assert self.is_alive, f"{self.name} has ended before {what}:\n{self.words()}"
             return status if (status := self.status()) and holds(status) else None
 
-        return wait_until(f"{self.name}: {what}", look, timeout_s)
+        try:
+            return wait_until(f"{self.name}: {what}", look, timeout_s)
+        except AssertionError as error:
+            error.add_note(self._describe())
+            raise
+
+    def _describe(self) -> str:
+        """Returns its sentence and its processes, which tell a starved one from a blocked one."""
+        lines = [str((self.status() or {}).get("sentence", "its page does not answer"))]
+        for child in self.orphans():
+            with contextlib.suppress(psutil.Error):
+                name, cpu_s = " ".join(child.cmdline())[:80], sum(child.cpu_times()[:2])
+                lines.append(f"{name}: {child.status()} after {cpu_s:.1f} s of CPU time")
+        return "\n".join(lines)
 
     def ask(self, request: str | urllib.request.Request, timeout_s: float = PATIENCE_S) -> bytes:
         """Returns the answer of its page, or raises HTTPError."""
