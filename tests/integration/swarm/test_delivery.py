@@ -111,10 +111,12 @@ def test_join_exits_and_a_process_without_a_learner_serves_on(
 
 
 def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: ExitStack) -> None:
-    node = finish_without_first_peer(tmp_path, port := free_port(), stack)
-    assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
+    node = finish_without_first_peer(
+        tmp_path, port := free_port(), stack, Executed(is_supervised=False)
+    )
     again = start_as_service(node, stack)
     again.line_starting("taking over")
+    assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
     stack.callback(BootstrapProcess(tmp_path, port=port, spec=ENDING).end)
     wait_until("a new start", lambda: "starts anew to train" in again.words())
     wait_until("a learner", lambda: len(again.daemon().children()) > 2)
