@@ -40,6 +40,7 @@ class DiskQueue:
         self.deferred_writes: dict[str, Callable[[], None]] = {}
         """The newest write of each item that is over budget."""
         self.saved_at: float | None = None
+        """When a save last succeeded while none was failing. A small file may fit a full disk."""
         self._budgets: dict[str, tuple[TokenBucket, int]] = {}
         self._disk = disk
         self._num_waiting = 0
@@ -151,7 +152,8 @@ class DiskQueue:
             self._errors.pop(SLOW, None)
         if error is None:
             self._errors.pop(what, None)
-            self.saved_at = now
+            if not self._errors:
+                self.saved_at = now
             return
         if what not in self._errors:  # once per outage, although each error names another file
             logger.warning("%s", error)

@@ -225,6 +225,14 @@ def test_a_small_file_that_fits_does_not_hide_a_large_one_that_does_not(
         storage.save_json("node", {})
         await all_written(storage)
         assert storage.disk.error and ".merge" in storage.disk.error
+        saved_at = storage.disk.saved_at
+        storage.save_json("node", {})
+        await all_written(storage)
+        assert storage.disk.saved_at == saved_at, "the checkpoint is no newer for it"
+        disk.is_full = False
+        await apply_merges(storage, [2])
+        await all_written(storage)
+        assert storage.disk.saved_at != saved_at
 
     play(tmp_path, scenario)
 
