@@ -442,9 +442,11 @@ class Synchronizer:
         if round_.upstream:  # every group's round ends here, also after a merge
             return
         now, tried = self.node.now, (round_.id.fragment, round_.id.version, *round_.id.fence)
+        told = [(r.fragment, r.version, r.term, r.attempt, r.reason) for r in self.node.rounds]
+        if (*tried, reason) not in told:  # it may be opened again every second
+            self.node.note(f"{round_.id} is given up: {reason}")
         outcome = "given up", reason, now, now - round_.opened
         self.node.rounds.append(RoundOutcome(*tried, self.node.me, (), *outcome))
-        self.node.note(f"{round_.id} is given up: {reason}")
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

@@ -305,6 +305,17 @@ def test_a_round_without_quorum_is_given_up_and_opened_again() -> None:
     assert not round_of(script).reports, "with what was learnt since"
 
 
+def test_a_round_that_is_given_up_again_is_logged_once_for_each_reason() -> None:
+    script, id_ = due(B, quorum=2)
+    for reason in ["still at v-1"] * 3 + ["checking a model"] * 2:
+        report(script, A)
+        assert script.hear(B, RoundDeclined(id_, reason)) == [DropRound(id_)]
+        script.now += 4.0
+        script.beat(B, local_steps=(H, H))
+    first, second = (note for note in script.notes if note.startswith(f"{id_} is given up"))
+    assert "still at v-1" in first and "checking a model" in second
+
+
 def test_a_round_that_all_decline_at_once_is_not_opened_again_at_once() -> None:
     script = mine(B)
     script.now = 1.0
