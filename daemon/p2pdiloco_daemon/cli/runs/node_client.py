@@ -64,7 +64,7 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
         "--port",
         type=port_number,
         help="port of the status page (default: that of the run's node, or "
-        f"{STATUS_PORT} if there is none)",
+        f"{STATUS_PORT} if it is not running)",
     )
     group.add_argument("--dir", type=directory_path, help="directory of the node")
     add_run_choice(group)
