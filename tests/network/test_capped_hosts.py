@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
-from lab_hosts import PATIENCE_S, PORT, opened, put_p2pd_into_namespaces, run_on, until
+from lab_hosts import PATIENCE_S, PORT, is_direct, opened, put_p2pd_into_namespaces, run_on, until
 from required_lab import required_lab
 
 from benchmarks.lab import Host as Machine
@@ -181,7 +181,8 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
             addresses = await member.host.addresses()
 
             async def ask_for_slot() -> bool:
-                while relay not in await guest.connections():
+                while not await is_direct(guest, member.host):  # a relayed guest gets no slot
+                    await guest._control.disconnect(relay)
                     with suppress(ConnectionError):  # p2pd backs off after a dial during a restart
                         await guest.connect(relay, addresses)
                     await asyncio.sleep(1.0)
