@@ -1,10 +1,12 @@
 """Chooses the tests of a part or a slice, shares them out among the workers of `make test`, and
-keeps them off the system's bus."""
+keeps them off the system's bus and out of each other's logs."""
 
 import gc
+import logging
 import os
 import re
 import time
+from collections.abc import Iterator
 from hashlib import sha256
 
 import pytest
@@ -24,6 +26,15 @@ SLICE_CASES, SLICE_S = 24, 50.0
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid: str) -> str:
         return _scope(nodeid)
+
+
+@pytest.fixture(autouse=True)
+def _log_levels() -> Iterator[None]:
+    """Resets the levels that a command has set, which would hide later tests' warnings."""
+    yield
+    for name in list(logging.root.manager.loggerDict):
+        if name.startswith("p2pdiloco") and (logger := logging.getLogger(name)).level:
+            logger.setLevel(logging.NOTSET)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
