@@ -151,6 +151,16 @@ class StreamConnector(aiohttp.BaseConnector):
         return handler
 
 
+async def _drop_empty_body(
+    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """With an empty body aiohttp writes the headers in a task whose failure nobody retrieves, so a
+    stream that broke just then would log a traceback. Without one it writes the same at once."""
+    if request.headers.get("Content-Length") == "0":
+        await request.update_body(None)
+    return await handler(request)
+
+
 def new_session(
     open_stream: Callable[[str], Awaitable[Stream]],
     on_silence: Callable[[str], object] = lambda peer: None,
@@ -162,4 +172,5 @@ def new_session(
         cookie_jar=aiohttp.DummyCookieJar(),  # peers leave nothing with us
         auto_decompress=False,  # nor do they choose how big an answer grows
         skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
+        middlewares=(_drop_empty_body,),
     )
