@@ -11,6 +11,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
+from itertools import filterfalse
 from pathlib import Path
 from typing import TypeVar
 
@@ -30,6 +31,7 @@ from p2pdiloco_daemon.node.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
 
 T = TypeVar("T")
@@ -80,7 +82,7 @@ class Daemon:
         environment = {
             "HF_HOME": str(Path.home() / ".cache" / "huggingface"),  # keeps downloaded models
             **os.environ,
-            "HOME": str(directory.parent / "home"),
+            "HOME": str(self._home),
             "XDG_DATA_HOME": "",
             "PYTHONUNBUFFERED": "1",
         }
@@ -91,6 +93,10 @@ class Daemon:
     @property
     def name(self) -> str:
         return self.directory.name
+
+    @property
+    def _home(self) -> Path:
+        return self.directory.parent / "home"
 
     @property
     def is_alive(self) -> bool:
@@ -152,8 +158,12 @@ class Daemon:
         for child in self.orphans():
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
-        for key in (SOCKET_OWNER, SCORES_SOCKET, IDENTITY_FILE, PEER_KEY):
-            remove_leftovers(self.directory / key)
+        wait_until(f"the processes of {self.name} to end", self.left_nothing, LEAVE_S)
+        # `train` uses default directories, which a running daemon may have taken over.
+        defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
+        for directory in (self.directory, *filterfalse(is_in_use, defaults)):
+            for key in (SOCKET_OWNER, SCORES_SOCKET, IDENTITY_FILE, PEER_KEY):
+                remove_leftovers(directory / key)
 
 
 class PagedDaemon(Daemon):
