@@ -105,16 +105,17 @@ class Watch:
 
     async def _look(self, node: Node) -> Look | None:
         life, disturbances, at = node.lives, node.disturbances, time.monotonic()
+        before = self.looks.get(node.name)  # one that arrives meanwhile may be the newer
         status = await node.status()
         if status is None or life != node.lives or not status["fragments"]:
             return None
         look = Look(at, status, life, disturbances)
-        await self._require(node, look)
+        await self._require(node, look, before)
         self.looks[node.name] = look
         return look
 
-    async def _require(self, node: Node, look: Look) -> None:
-        seen, before = sight(node.name, look), self.looks.get(node.name)
+    async def _require(self, node: Node, look: Look, before: Look | None) -> None:
+        seen = sight(node.name, look)
         broken = promises.ledger_adds_up(seen)
         if before:
             broken = broken or promises.no_token_vanishes(sight(node.name, before), seen)

@@ -26,7 +26,7 @@ class Node:
         self.step = 0
         self.state = "state"
         self.record = "record"
-        self.pending = 10
+        self.processed = self.pending = 10
         self.corrections: list[str] = []
         """What the page says of the state from the next look on, one after the other."""
 
@@ -45,7 +45,7 @@ class Node:
             learner=view.Learner(
                 state=view.LearnerState.TRAINING, step=self.step, compute_s=self.compute_s
             ),
-            tokens=view.TokenLedger(processed=10, pending=self.pending),
+            tokens=view.TokenLedger(processed=self.processed, pending=self.pending),
             fragments=[
                 view.Fragment(
                     index=0,
@@ -139,6 +139,29 @@ def test_a_ledger_that_does_not_add_up_is_noticed(stage: Stage) -> None:
     stage.a.pending = 9
     with pytest.raises(Broken, match="a: the ledger does not add up"):
         stage.look()
+
+
+def test_tokens_that_vanish_are_noticed(stage: Stage) -> None:
+    stage.look()
+    stage.a.processed = stage.a.pending = 9
+    with pytest.raises(Broken, match="a: 10 tokens had been processed, now 9"):
+        stage.look()
+
+
+def test_an_answer_that_is_overtaken_by_a_later_one_breaks_nothing(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def overtaken() -> JsonObject:
+        monkeypatch.delattr(stage.a, "status")
+        earlier = await stage.a.status()
+        stage.a.processed = stage.a.pending = 11
+        await stage.look_once()
+        return earlier
+
+    stage.look()
+    monkeypatch.setattr(stage.a, "status", overtaken)
+    stage.look()
+    assert stage.a.processed == 11
 
 
 def test_a_traceback_in_a_log_is_noticed_once_it_is_there(stage: Stage) -> None:
