@@ -60,7 +60,8 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         first = start_first_peer()
         first.until("the offer after a restart", has_jumped)
         owner("amend", "--inner-lr", "1e-3", "--muon-lr", "1e-2", "--outer-lr", "1")
-        best = best_of(KeptStates(kept_folder(first.directory), Scratch(None)).listed())
+        kept = KeptStates(kept_folder(first.directory), Scratch(None))
+        best = best_of(kept.listed())
         assert best and best.loss
         assert "before `amend --inner-lr 1.0 --muon-lr 1.0 --outer-lr 10.0`" in owner("rollback")
         assert re.search(rf"^ *{best.version} .* best$", owner("rollback"), re.MULTILINE)
@@ -79,12 +80,14 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         owner("finish")
         for node in (steady, away):
             assert node.process.wait(PATIENCE_S) == 0, node.words()
-        assert "its final model" in owner("rollback", "--to", str(best.version))
+        # `best` may have been beaten and thinned out; a state before an amendment stays.
+        (final,) = (state for state in kept.listed() if state.before_order == 1)
+        assert "its final model" in owner("rollback", "--to", str(final.version))
         late = join("steady")
         assert late.process.wait(PATIENCE_S) == 0 and "Traceback" not in late.words()
     for source in (late.directory, first.directory):
         assert main(["export", str(source.with_suffix(".model")), "--from", str(source)]) == 0
-        versions = ", ".join(str(target.version) for target in best.targets)
+        versions = ", ".join(str(target.version) for target in final.targets)
         assert f"fragment versions: {versions}\n" in capsys.readouterr().out
 
 
