@@ -135,6 +135,7 @@ def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
     model, best, said = nn.Linear(4, 1), nn.Linear(4, 1), list[str]()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     p2pdiloco.new_run(model, tmp_path / "run.toml")
+    after_nine_steps = {name: value - 9 * 0.01 for name, value in model.state_dict().items()}
 
     def take_three_steps() -> None:
         for _ in range(3):
@@ -153,7 +154,7 @@ def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
                 trained = copy.deepcopy(model)
                 if end:
                     raise end
-            assert "for the last steps to be merged" in said[-1]
+            assert not any("the run lacks" in line for line in said)
 
         with attach(model, optimizer, say=said.append, **options):
             take_three_steps()
@@ -163,6 +164,7 @@ def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
         export_checkpoint(tmp_path / "boot", tmp_path / "export")
     exported = load_file(tmp_path / "export" / "model.safetensors")
     torch.testing.assert_close(exported, dict(trained.state_dict()), rtol=0, atol=0.03 / 127)
+    torch.testing.assert_close(exported, after_nine_steps, rtol=0, atol=0.09 / 127)
 
 
 @pytest.mark.exhaustive
