@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
-from p2pdiloco.errors import StoreError
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.limits.decision import Power, Situation, lapsed
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
@@ -107,7 +107,7 @@ class Controller:
 
     def begin(self) -> None:
         """Marks the start, before torch is imported. From now on, `must_stop` may become true."""
-        self._begun_with = self._start_settings()
+        self._begun_with = _start_settings(self.limits)
 
     def follow(self, link: Link) -> None:
         """Limits the link and counts its traffic from now on."""
@@ -141,7 +141,10 @@ class Controller:
         """Returns once the change is on disk, or with the `problem`. Raises UserError."""
         async with self._changed:
             before = self.state.record
-            self._keep(after_request(before, action, fields, self._situation(), self._machine))
+            after = after_request(before, action, fields, self._situation(), self._machine)
+            if self._needs_restart(after.limits) and not self.must_stop:
+                await self._save_before_restart(after)
+            self._keep(after)
             if action == "resume" and not self.status.pause:
                 self.on_resume()
             if self.limits.memory_bytes != before.limits.memory_bytes:
@@ -182,7 +185,7 @@ class Controller:
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self.status = self._status(situation)  # a pause may have run out during the save
-        if self._begun_with and self._begun_with != self._start_settings():
+        if self._needs_restart(self.limits):
             self._stop("restarting with new limits on threads, memory or writes")
         if self._begun_with and (self.status.pause or self.has_left):
             self._stop("pausing" if self.status.pause else "asked to leave")
@@ -193,9 +196,16 @@ class Controller:
             logger.info("%s", why)
         self.must_stop = True
 
-    def _start_settings(self) -> tuple[int | None, ...]:
-        """Returns the settings that a node's processes cannot change while they run."""
-        return self.limits.threads, self.limits.memory_bytes, self.limits.write_bytes_per_day
+    def _needs_restart(self, limits: Limits) -> bool:
+        return self._begun_with not in (None, _start_settings(limits))
+
+    async def _save_before_restart(self, record: Record) -> None:
+        """A node that cannot write would lose its unsaved merges, and not start again."""
+        try:
+            await asyncio.to_thread(save_record, self._directory, record)
+        except StoreError as error:
+            why = "a change of threads, memory or writes restarts the node, which needs its disk"
+            raise UserError(f"no limit was changed: {why}. {error}") from error
 
     def _situation(self) -> Situation:
         is_on_battery = bool(self.state.is_on_battery)
@@ -273,3 +283,8 @@ class Controller:
         if problem != self._problem:
             logger.warning("%s", problem)
         self._problem = problem
+
+
+def _start_settings(limits: Limits) -> tuple[int | None, ...]:
+    """Returns the settings that a node's processes cannot change while they run."""
+    return limits.threads, limits.memory_bytes, limits.write_bytes_per_day

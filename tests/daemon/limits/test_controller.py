@@ -121,6 +121,29 @@ def test_a_full_disk_is_told_and_the_change_is_saved_later(
     asyncio.run(scenario(started(tmp_path)))
 
 
+@pytest.mark.parametrize("fields", [{"threads": "2"}, {"memory": "8GB"}, {"writes": "1TB/day"}])
+def test_a_limit_does_not_restart_a_node_that_a_full_disk_would_keep_from_starting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, str]
+) -> None:
+    disk = FullDisk(monkeypatch)
+
+    async def scenario(control: Controller) -> None:
+        async with control.watching():
+            control.begin()
+            disk.is_full = True
+            with pytest.raises(UserError, match=r"^no limit was changed.*No space left"):
+                await control.act("limits", fields | {"upload": "2mbit"})
+            assert control.limits == Limits()
+            await control.act("limits", {"upload": "2mbit"})
+            assert control.upload_bytes_per_s and not control.must_stop
+            disk.is_full = False
+            await control.act("limits", fields)
+            assert control.comes_back
+
+    asyncio.run(scenario(started(tmp_path)))
+    assert started(tmp_path).limits == Limits().changed(fields | {"upload": "2mbit"})
+
+
 @pytest.mark.parametrize(
     "damage",
     [
