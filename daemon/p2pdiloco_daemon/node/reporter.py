@@ -181,7 +181,7 @@ class Reporter:
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
                 budget_bytes_per_day=self.storage.disk.write_limit or BYTES_PER_DAY,
-                save_period_s=self.save_period_s,
+                save_period_s=self._at_risk_s(),
                 why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),
@@ -306,6 +306,13 @@ class Reporter:
             tokens_per_s=(not is_still and state.tokens_per_s) or None,
             step_s=state.step_s or None,
         )
+
+    def _at_risk_s(self) -> float | None:
+        """Returns the save period, and while saves fail also the time since one succeeded."""
+        disk = self.storage.disk
+        if disk.error and (failing_s := self._seconds_since(disk.saved_at)):
+            return (self.save_period_s or 0.0) + failing_s
+        return self.save_period_s
 
     def _seconds_since(self, at: float | None) -> float | None:
         return None if at is None else self.now() - at

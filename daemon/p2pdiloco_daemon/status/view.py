@@ -230,13 +230,14 @@ class Checkpoint:
         Metric("save_period_seconds", "Seconds of training that a crash of all nodes can lose."),
         Figure("A crash of all nodes can lose", "duration", optional=True),
     ] = None
-    """The longest time between two saves of the model. None if every merge is written."""
+    """The longest time between two saves of the model, which grows while saves fail. None if every
+    merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[
         int,
         Metric("unsaved_merges", "Merges that wait in memory for the write budget."),
-        Figure("Merges not yet saved"),
+        Figure("Merges deferred by the budget"),
     ] = 0
 
 

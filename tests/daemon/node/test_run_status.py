@@ -213,3 +213,12 @@ def test_the_first_peer_shows_the_whole_run_and_no_learner() -> None:
 def test_no_text_controls_the_terminal() -> None:
     text = first_peer("\x1b[2J\nFAULTY\u202e\ud800").text()
     assert "\nFAULTY" not in text and text.replace("\n", "").isprintable()
+
+
+def test_what_a_crash_can_lose_grows_while_saves_fail() -> None:
+    run = Reported()
+    disk = run.reporter.storage.disk
+    run.reporter.save_period_s, disk.saved_at = 12.0, run.now - 600
+    assert run.reporter.status().checkpoint.save_period_s == 12
+    disk.error = "No space left on device"
+    assert run.reporter.status().checkpoint.save_period_s == pytest.approx(612)
