@@ -15,7 +15,7 @@ from p2pdiloco.learn import mixed_precision
 from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
-from p2pdiloco.models.fit import Fit, plan_fit
+from p2pdiloco.models.fit import Fit, Precision, plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -25,7 +25,8 @@ from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.preflight import room, trial
 from p2pdiloco_daemon.preflight.decoding import require_decodable
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.launch import Hardware, TrialRequest
+from p2pdiloco_daemon.preflight.summary import summary_rows
 from p2pdiloco_daemon.preflight.trial import try_draft
 
 
@@ -159,3 +160,50 @@ def test_an_owner_s_fallback_to_4_bits_is_not_what_members_need(
 ) -> None:
     spec = sample("rl").spec
     assert trial._needs(spec, "4bit") == trial._needs(spec, "bf16")
+
+
+@pytest.fixture
+def card_is_best(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`auto` finds the stand-in, and a tiny model counts as worth 16 bits."""
+    monkeypatch.setattr(room, "choose_device", lambda name: DEVICE if name == "auto" else name)
+    monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
+
+
+@pytest.mark.parametrize("part", ["text", "chat", "vit"])
+@pytest.mark.usefixtures("card_is_best")
+def test_a_trial_on_the_cpu_leaves_the_card_alone(
+    part: str, ledger: Ledger, tmp_path: Path
+) -> None:
+    draft = with_defaults(getattr(sample_runs, part)(tmp_path))
+    hardware = Hardware(device="cpu", precision="float32")
+    request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
+    with ledger.recording() as events:
+        checked = try_draft(request)
+    assert not events.counts
+    assert summary_rows(checked.report, draft, 2)["device"] == "the CPU, in float32"
+
+
+@pytest.mark.parametrize(
+    ("part", "precision"),
+    [("chat", "float32"), ("chat", "fp16"), ("chat", "4bit"), ("text", "float32")],
+)
+@pytest.mark.usefixtures("card_is_best")
+def test_a_trial_computes_in_the_owner_s_precision(
+    part: str, precision: Precision, tmp_path: Path
+) -> None:
+    draft = with_defaults(getattr(sample_runs, part)(tmp_path))
+    hardware = Hardware(precision=precision)
+    request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
+    with imitating(AMPERE):
+        step = try_draft(request).report.step
+    assert (step.device, step.precision) == (DEVICE, precision)
+
+
+@pytest.mark.usefixtures("card_is_best")
+def test_a_score_on_the_cpu_leaves_the_card_alone(
+    sample: Callable[[str], sample_runs.SampleRun], ledger: Ledger
+) -> None:
+    run = sample("chat")
+    with ledger.recording() as events:
+        assert "not measured" not in describe_held_out(run.task(), run.first_weights(), "cpu")
+    assert not events.counts

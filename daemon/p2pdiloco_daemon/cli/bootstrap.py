@@ -37,6 +37,7 @@ from p2pdiloco_daemon.cli.runs.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.first_peer.relay_choice import RelayChoice, choose_relays, named_relays
 from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
+from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, Hardware
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.preflight.signing import (
@@ -186,7 +187,11 @@ def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
 
 @contextmanager
 def opened_run(
-    arguments: argparse.Namespace, draft: RunSpec, owner: Identity, num_members: int = MEMBERS
+    arguments: argparse.Namespace,
+    draft: RunSpec,
+    owner: Identity,
+    num_members: int = MEMBERS,
+    hardware: Hardware = ANY_HARDWARE,
 ) -> Iterator["FirstPeerOptions"]:
     """Locks the directory, and checks and signs the run unless it has started. `arguments` get the
     options of the last start. The forecast is for a group of `num_members`."""
@@ -209,7 +214,9 @@ def opened_run(
         import_module("torch")
         with running_forkserver(preloaded=()) as forkserver:  # a demo's peer has the imports
             show = partial(_show, draft, num_members)
-            signed = prepare_run(draft, owner, directory, base, show, forkserver, num_members)
+            signed = prepare_run(
+                draft, owner, directory, base, show, forkserver, num_members, hardware
+            )
         _show_code(signed.spec, base)
         with logging_store_errors():
             if not started:

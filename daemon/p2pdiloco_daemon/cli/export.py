@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.export.checkpoint import Exported
 
 GGUF_TYPES = ("f16", "q8_0")
+DTYPES = ("float32", "bf16")
 TERSE_FLAG = "--terse"
 """With it, `train` passes on that its output is brief."""
 
@@ -98,9 +99,18 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--dtype",
-        choices=("float32", "bf16"),
+        choices=DTYPES,
         default="float32",
         help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
+    )
+    # A released abbreviation of --dtype, which --device would make ambiguous.
+    parser.add_argument(
+        "--d", dest="dtype", choices=DTYPES, default=argparse.SUPPRESS, help=argparse.SUPPRESS
+    )
+    parser.add_argument(
+        "--device",
+        default="auto",
+        help="where to measure the held-out loss, as in `join` (default: auto)",
     )
     parser.add_argument(
         "--no-evaluate",
@@ -146,6 +156,7 @@ def run(arguments: argparse.Namespace) -> int:
         newest=arguments.newest,
         gguf=arguments.gguf,
         evaluates=not arguments.no_evaluate,
+        device=arguments.device,
         tell=lambda line: print(line, file=sys.stderr),
     )
     num_merges = sum(exported.versions)

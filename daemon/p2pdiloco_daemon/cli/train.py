@@ -27,9 +27,9 @@ from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
-from p2pdiloco_daemon.preflight.launch import require_gguf
+from p2pdiloco_daemon.preflight.launch import Hardware, require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
-from p2pdiloco_daemon.storage.join_options import KEPT, option_words
+from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option, say, warn
 
@@ -151,7 +151,9 @@ def _serve(
     arguments: argparse.Namespace, draft: RunSpec, owner: Identity, export: FinalExport
 ) -> None:
     num_members = 1 + max(1, len(arguments.invite), (arguments.wait_for or draft.sync.wait_for) - 1)
-    with bootstrap.opened_run(arguments, draft, owner, num_members) as options:
+    precision = None if arguments.precision == "auto" else arguments.precision
+    hardware = Hardware(device=_device_in(arguments), precision=precision)
+    with bootstrap.opened_run(arguments, draft, owner, num_members, hardware) as options:
         if export.gguf:
             require_gguf(options.directory)
         if export.repository:
@@ -159,7 +161,8 @@ def _serve(
 
             require_repository(export.repository)
         spec, directory = options.signed.spec, _reserve_node(options)
-        options = replace(options, node_directory=directory)
+        export.device = _device_of_node(arguments, directory)
+        options = replace(options, node_directory=directory, device=export.device)
         # imported late: hivemind takes seconds, and a mistake should be told at once
         from p2pdiloco_daemon.first_peer.own_part import OwnPart
 
@@ -170,6 +173,25 @@ def _serve(
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         invitees = _invitees(arguments.invite, options)
         bootstrap.serve(replace(options, exports=True, invitees=invitees), part.run)
+
+
+def _device_in(options: argparse.Namespace) -> str:
+    """Returns the device that `--device` names, or the first of `--devices`."""
+    if options.devices is None:
+        return str(options.device)
+    from p2pdiloco_daemon.learner.device import first_device  # imported late: torch takes seconds
+
+    return first_device(options.devices)
+
+
+def _device_of_node(arguments: argparse.Namespace, directory: Path) -> str:
+    """Returns the device that is given now, or else the one that the owner's node remembers."""
+    if "device" in arguments.typed or arguments.devices or "all" in arguments.forget:
+        return _device_in(arguments)
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    join.add_device_options(parser)
+    remembered, _ = parser.parse_known_args(remembered_options(directory) or ())
+    return _device_in(remembered)
 
 
 def _reserve_node(options: "FirstPeerOptions") -> Path:

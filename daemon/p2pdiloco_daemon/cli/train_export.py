@@ -57,6 +57,8 @@ class FinalExport:
     out: Path | None
     gguf: str | None = None
     repository: str | None = None
+    device: str = "auto"
+    """Where the export evaluates a model that has no stored loss."""
     exit_code: int | None = None
     """None until it has ended."""
 
@@ -83,6 +85,8 @@ class FinalExport:
     async def write(self, may_score: bool = True) -> None:
         model, closing = await asyncio.to_thread(self._prepare)
         options = [f"--from={model.source}", *([] if may_score else ["--no-evaluate"])]
+        if self.device != "auto":
+            options.append(f"--device={self.device}")
         if is_brief():
             options.append(TERSE_FLAG)
         failed = "the model is not exported, but kept"

@@ -88,12 +88,13 @@ def export_checkpoint(
     newest: bool = False,
     gguf: str | None = None,
     evaluates: bool = True,
+    device: str = "auto",
     tell: Callable[[str], None] = lambda _: None,
 ) -> Exported:
     """Writes the model of a node or bootstrap peer to `directory`: its average of recent models, if
     any, or else the `newest` anchors; or the bootstrap peer's `best`. The node may be running.
     With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
-    It `evaluates` the model last, so that the export outlasts whatever that ends in.
+    It `evaluates` the model on `device` last, so that the export outlasts whatever that ends in.
 
     Raises UserError if the node has nothing yet, or `directory` exists and is not empty.
     """
@@ -141,7 +142,7 @@ def export_checkpoint(
         write_card(folder, spec, Origin(spec, files), outcome, base, system)
     if held_out is None and evaluates:
         tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
-        held_out = _score_for_card(task, anchors, directory / CARD_FILE)
+        held_out = _score_for_card(task, anchors, directory / CARD_FILE, device)
     return replace(exported, warnings=(*(warnings or ()), *private), held_out=held_out or _UNSCORED)
 
 
@@ -348,9 +349,9 @@ def _why_unscored(task: Task) -> str | None:
     return None
 
 
-def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path) -> str:
+def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: str) -> str:
     try:
-        held_out = describe_held_out(task, anchors)
+        held_out = describe_held_out(task, anchors, device)
         text = card.read_bytes().replace(f"** {_UNSCORED}\n".encode(), f"** {held_out}\n".encode())
         write_whole(card, text, [])
     except (P2PDilocoError, OSError, RuntimeError) as error:
@@ -358,10 +359,10 @@ def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path) -> str:
     return held_out
 
 
-def describe_held_out(task: Task, anchors: Sequence[Vector]) -> str:
+def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
     """Evaluates the model as the bootstrap peer does."""
     try:
-        model = load_to_score(task, room_to_score(task.spec))
+        model = load_to_score(task, room_to_score(task.spec, device))
         set_weights(model, task.spec, anchors)
         score = task.score(model)
     except (NoRoom, MemoryError, RuntimeError) as error:

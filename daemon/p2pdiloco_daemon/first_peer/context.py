@@ -36,6 +36,8 @@ class FirstPeerOptions:
     """The page takes the first one that is free."""
     follows: bool = True
     evaluates: bool = True
+    device: str = "auto"
+    """Where it evaluates while the owner's learner does not."""
     patience: int | None = None
     """The evaluations without a new best after which it ends the run."""
     supervisor_fd: int | None = None

@@ -126,7 +126,7 @@ class Observer:
         if spec.traits.rolls_out:  # a learner cannot generate
             names = reward_names(RunFiles.in_directory(options.directory).task)
             lender, self._rewards = None, RunRewards(shell, peer.exchange, curves, names)
-        self._learner = OwnLearner(spec, options.directory, lender, threads)
+        self._learner = OwnLearner(spec, options.directory, lender, threads, options.device)
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
@@ -269,7 +269,7 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
     unscored: str | None = "this peer was started with --no-evaluate"
     if peer.options.evaluates:
         unscored = why_unscored(signed.spec)
-    no_room = None if unscored else await why_no_room(signed.spec, directory)
+    no_room = None if unscored else await why_no_room(signed.spec, directory, peer.options.device)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not (unscored or no_room))
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))

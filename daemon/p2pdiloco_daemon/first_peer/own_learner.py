@@ -59,11 +59,17 @@ class OwnLearner:
     """Evaluates in the learner of the node in `node_directory`, or without one in a child."""
 
     def __init__(
-        self, spec: RunSpec, directory: Path, node_directory: Path | None, threads: int
+        self,
+        spec: RunSpec,
+        directory: Path,
+        node_directory: Path | None,
+        threads: int,
+        device: str = "auto",
     ) -> None:
         self.presence = Presence.ABSENT
         self._spec, self._directory, self._threads = spec, directory, threads
         self._node_directory = node_directory
+        self._device = device
         self._rests_until = 0.0
         self._is_busy = False
         self._check_s = 0.0
@@ -159,7 +165,13 @@ class OwnLearner:
             for patience in (1, 2):
                 with suppress(ScorerHangs):  # which the log has, with its stack
                     return await scoring.examine(
-                        self._spec, self._directory, anchors, wanted, self._threads, patience
+                        self._spec,
+                        self._directory,
+                        anchors,
+                        wanted,
+                        self._threads,
+                        patience,
+                        self._device,
                     )
             self._rests_until = now() + REST_S
             logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)

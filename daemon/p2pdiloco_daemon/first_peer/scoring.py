@@ -97,6 +97,7 @@ class ScoreRequest(NamedTuple):
     is_dry: bool = False
     """Whether the child only looks for room."""
     threads: int = 1
+    device: str = "auto"
 
 
 SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findings, Findings)
@@ -111,12 +112,12 @@ def why_unscored(spec: RunSpec) -> str | None:
     return None
 
 
-async def why_no_room(spec: RunSpec, directory: Path) -> str | None:
+async def why_no_room(spec: RunSpec, directory: Path, device: str) -> str | None:
     """Returns why this machine cannot evaluate, if that is so. Only a child may ask a GPU."""
     if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
-        request = ScoreRequest(directory, ScoreOptions(is_urgent=True), is_dry=True)
+        request = ScoreRequest(directory, ScoreOptions(is_urgent=True), is_dry=True, device=device)
         return (await call_in_child(SCORE, request, DRY_TIMEOUTS)).problem
     except (UserError, ChildFailed) as error:
         return str(error)
@@ -129,6 +130,7 @@ async def examine(
     wanted: ScoreOptions,
     threads: int = 1,
     patience: int = 1,
+    device: str = "auto",
 ) -> Findings:
     """Evaluates the anchors, if any, and then does what else is wanted. A loss may be NaN.
     Raises UserError or OSError, unless the child has found something before it failed.
@@ -141,7 +143,9 @@ async def examine(
         found = findings
         watchdog.progress(Activity.PLAYING if plays else Activity.SCORING)
 
-    request = ScoreRequest(directory, wanted, has_anchors=bool(anchors), threads=threads)
+    request = ScoreRequest(
+        directory, wanted, has_anchors=bool(anchors), threads=threads, device=device
+    )
     opening = weights_file(directory, anchors, scorer_bytes(spec)) if anchors else nullcontext()
     try:
         async with opening as weights:
@@ -212,7 +216,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     signed = read_signed_spec(request.directory)
     assert signed, "the bootstrap peer is running"
     try:
-        room = room_to_score(signed.spec)
+        room = room_to_score(signed.spec, request.device)
     except NoRoom as error:
         return Findings(problem=f"the model {error}")
     if request.is_dry:

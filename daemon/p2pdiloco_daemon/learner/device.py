@@ -162,6 +162,15 @@ def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
     return devices
 
 
+def first_device(wanted: str) -> str:
+    """Returns the first device in the value of `--devices`, without asking any GPU. It is `auto`
+    for a value that only `choose_devices` can judge."""
+    try:
+        return _named_devices(wanted.lower(), RANKS_MAX)[0]
+    except ValueError:
+        return "auto"
+
+
 def _named_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
     words = re.sub(r"\s*:\s*", ":", wanted).replace(",", " ").split()
     if not words or len(words) > RANKS_MAX:

@@ -77,7 +77,9 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         write_task(inputs, files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)
-    room = None if draft.adapter else require_room(_num_parameters(inputs, architecture), draft)
+    room = None
+    if not draft.adapter:
+        room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
     data_set = inputs.data if _has_shards(inputs) else None  # refused before weights are fetched
     model = _model(inputs)
     kind = type(model).__name__

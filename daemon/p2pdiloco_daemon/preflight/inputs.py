@@ -17,12 +17,15 @@ from p2pdiloco.spec import ModelSpec, RunSpec
 
 class Inputs:
     """`base` is the folder of the spec file, to which its paths are relative. The folder `segments`
-    keeps what has been tokenized, for the next attempt."""
+    keeps what has been tokenized, for the next attempt. The run is tried on `device`."""
 
-    def __init__(self, draft: RunSpec, base: Path, segments: Path | None = None) -> None:
+    def __init__(
+        self, draft: RunSpec, base: Path, segments: Path | None = None, device: str = "auto"
+    ) -> None:
         self._segments = segments
         self.draft = draft
         self.base = base
+        self.device = device
         self.report = DataReport()
         self.warnings: list[str] = []
 

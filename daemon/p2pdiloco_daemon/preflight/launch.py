@@ -10,6 +10,7 @@ from pydantic import BaseModel
 from rich.console import Console
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.fit import Precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.report import Checked, GgufFacts
@@ -30,6 +31,17 @@ OUT_OF_MEMORY = (
 )
 
 
+class Hardware(BaseModel, frozen=True):
+    """Where and how the owner's node will train, which the trial then does too."""
+
+    device: str = "auto"
+    precision: Precision | None = None
+    """None leaves the choice to the trial."""
+
+
+ANY_HARDWARE = Hardware()
+
+
 class TrialRequest(BaseModel):
     """The input of a trial."""
 
@@ -42,6 +54,7 @@ class TrialRequest(BaseModel):
     """Whether the run will be served from the directory, and not only checked."""
     num_members: int = MEMBERS
     """The size of the group that is warned if it is unlikely to beat one member alone."""
+    hardware: Hardware = ANY_HARDWARE
 
 
 TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType, Checked)

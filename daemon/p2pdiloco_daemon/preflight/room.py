@@ -58,9 +58,10 @@ def find_room(
     raise NoRoom(f"needs {' or '.join(lacks.values())}")
 
 
-def room_to_score(spec: RunSpec) -> Room:
+def room_to_score(spec: RunSpec, device: str = "auto") -> Room:
     """Has no fallback to fewer bits, since losses are compared with each other."""
-    return find_room([stored_precision(spec)], lambda _: scorer_bytes(spec) - SCORER_FIXED_BYTES)
+    needed_bytes = scorer_bytes(spec) - SCORER_FIXED_BYTES
+    return find_room([stored_precision(spec)], lambda _: needed_bytes, device)
 
 
 def load_to_score(task: Task, room: Room) -> PreTrainedModel:

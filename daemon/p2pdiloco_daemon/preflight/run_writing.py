@@ -56,13 +56,13 @@ class Built:
     images: ImageFacts | None = None
 
 
-def require_room(size: int, draft: RunSpec) -> Room:
+def require_room(size: int, draft: RunSpec, device: str) -> Room:
     """Finds room for the trial of a model that is built whole, in float32 on the host. It decides
     from the number of parameters alone, before any weights are downloaded."""
     weights = size * VECTOR_BYTES_PER_PARAMETER
     try:
         needed = weights if draft.adapter else size * trained_bytes_per_parameter(draft)
-        room = find_room(["float32"], lambda _: needed)
+        room = find_room(["float32"], lambda _: needed, device)
         if weights > (free := free_host_bytes()):
             raise NoRoom(f"needs {decimal(weights)} of memory ({decimal(free)} are free)")
     except NoRoom as error:

@@ -14,7 +14,7 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec.toml import differences
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight.launch import TrialRequest, check_draft
+from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, Hardware, TrialRequest, check_draft
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
@@ -39,13 +39,16 @@ def prepare_run(
     on_checked: Callable[[AnyReport], None] = lambda _: None,
     forkserver: Forkserver | None = None,
     num_members: int = MEMBERS,
+    hardware: Hardware = ANY_HARDWARE,
 ) -> SignedSpec:
     """Returns the run of this draft in `directory`: the one that is there, or a new one."""
     existing = read_signed_spec(directory)
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
         return existing
-    request = TrialRequest(draft=draft, directory=directory, base=base, num_members=num_members)
+    request = TrialRequest(
+        draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
+    )
     genesis, report = build_draft(request, forkserver)
     on_checked(report)
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))

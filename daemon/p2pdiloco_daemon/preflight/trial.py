@@ -83,12 +83,13 @@ _UNCHECKED = (
 class _Tried:
     logit_difference: float
     step: report.StepFacts
+    balancing_weight: float
 
 
 def try_draft(request: TrialRequest) -> report.Checked:
     """Builds the run in the request's directory and tries it; UserError if it cannot be trained."""
     segments, files = _segments_folder(request), RunFiles.in_directory(request.directory)
-    inputs = Inputs(request.draft, request.base, segments)
+    inputs = Inputs(request.draft, request.base, segments, request.hardware.device)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
@@ -98,8 +99,13 @@ def try_draft(request: TrialRequest) -> report.Checked:
         code = try_task(files.localized(spec), files, inputs) if spec.code_digest else None
         if spec.traits.rolls_out and not code:
             _require_room_for_answers(files.localized(spec))
-        tried = _try_model(spec, built, inputs, request.directory)
+        tried = _try_model(spec, built, inputs, request)
         gguf = try_gguf(open_task(spec, files)) if spec.traits.has_sequences else None
+    if tried and tried.balancing_weight >= BALANCING_WARNED and not spec.traits.rolls_out:
+        inputs.warnings.append(
+            f"the loss includes {tried.balancing_weight:g} times the routers' balancing loss, "
+            "which competes with the data; lower router_aux_loss_coef in the model's config"
+        )
     if segments:
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":
@@ -159,25 +165,44 @@ def try_draft(request: TrialRequest) -> report.Checked:
     return report.Checked(genesis=spec.genesis, report=found)
 
 
-def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> _Tried | None:
+def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialRequest) -> _Tried | None:
     """Rebuilds the model as a node would, and takes a step; None if there is no room for a base."""
-    task = open_task(spec, RunFiles.in_directory(directory))
+    wanted = _usable_precision(spec, built, request.hardware.precision)
     try:
-        room = built.original.room if built.original else _room_for_base(spec)
+        if built.original:
+            room = built.original.room
+        else:
+            room = _room_for_base(spec, inputs.device, wanted)
     except NoRoom as error:
         inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
         return None
+    return _try_in_room(spec, built, request.directory, room, wanted)
+
+
+def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
+    """Returns the owner's precision, unless the owner's node will overrule or refuse it."""
+    can_quantize = not built.original and find_spec("bitsandbytes")
+    if spec.rolls_out_exactly or (wanted == "4bit" and not can_quantize):
+        return None
+    return wanted
+
+
+def _try_in_room(
+    spec: RunSpec, built: Built, directory: Path, room: Room, precision: Precision | None
+) -> _Tried:
+    """Tries the model in `precision`, or without one in that which a member would choose."""
+    task = open_task(spec, RunFiles.in_directory(directory))
     if built.original:  # compared on the CPU, where the original was
-        model, precision, expected = task.model(), None, built.original.logits
+        model, expected = task.model(), built.original.logits
     else:
-        model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
+        if precision:
+            activate(room.device, is_exact=True)
+            model = task.model(precision, room.device)
+        else:
+            model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
-    if (weight := balancing_coefficient(model)) >= BALANCING_WARNED and not spec.traits.rolls_out:
-        inputs.warnings.append(
-            f"the loss includes {weight:g} times the routers' balancing loss, which competes with "
-            "the data; lower router_aux_loss_coef in the model's config"
-        )
+    balancing_weight = balancing_coefficient(model)
     untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained
@@ -189,20 +214,22 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, directory: Path) -> 
             gc.collect()
             model = task.policy(held, room.device)
         require_decodable(model.to(rollout_device(spec, room.device)), spec)
-    return _Tried(difference, step)
+    return _Tried(difference, step, balancing_weight)
 
 
-def _room_for_base(spec: RunSpec) -> Room:
-    """Tries the stored precision, and then those to which a member can fall back."""
+def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room:
+    """Tries the `wanted` precision, or else the stored one and then a member's fallbacks."""
     precisions: list[Precision] = ["float32", "bf16", "4bit"]
     stored = stored_precision(spec)
     precisions = precisions[precisions.index(stored) : 3 if find_spec("bitsandbytes") else 2]
 
     def needed_bytes(room: Room) -> int:
-        fit = Fit(room.precision, 1, gradient_checkpointing=True)
+        fit = Fit(wanted or room.precision, 1, gradient_checkpointing=True)
         return learner_bytes(spec, fit, traits_of(room.device))
 
-    room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes)
+    if wanted:
+        return find_room(["bf16" if wanted in HALVES else wanted], needed_bytes, device)
+    room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes, device)
     if room == Room("cpu", "bf16"):  # widening it on each use would slow the step that is timed
         with suppress(NoRoom):
             return find_room(["float32"], lambda room: 2 * needed_bytes(room), "cpu")

@@ -78,7 +78,7 @@ def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Room:
     probes.require_known_keys(model, inputs.model.config or ())
     if vision.merged_buffers(model):
         _require_merged_buffers(draft, config.model_type)
-    return require_room(model.num_parameters(), draft)
+    return require_room(model.num_parameters(), draft, inputs.device)
 
 
 def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:

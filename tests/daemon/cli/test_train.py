@@ -10,9 +10,12 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.cli import bootstrap, train
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
+from p2pdiloco_daemon.preflight.launch import Hardware
+from p2pdiloco_daemon.storage.join_options import remember_options
 
 JOB = "--model base --data chats.jsonl"
 
@@ -187,3 +190,41 @@ def test_a_place_that_the_export_would_refuse_is_refused_at_the_start(
     assert "base exists and is not empty" in capsys.readouterr().err
     assert main(["train", *JOB.split(), "--out", "chats.jsonl/in/model"]) == 2
     assert "cannot be exported into" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("", Hardware()),
+        ("--device cpu --precision float32", Hardware(device="cpu", precision="float32")),
+        ("--devices 2,1 --precision 4bit", Hardware(device="cuda:2", precision="4bit")),
+        ("--devices cpu,cpu", Hardware(device="cpu")),
+    ],
+)
+def test_the_trial_is_asked_for_the_hardware_of_the_node(
+    options: str, expected: Hardware, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def opened_run(*arguments: object) -> None:
+        asked.append(arguments[-1])
+        raise KeyboardInterrupt
+
+    asked: list[object] = []
+    monkeypatch.setattr(bootstrap, "opened_run", opened_run)
+    train.run(build_parser(["train"]).parse_args(f"train {JOB} {options}".split()))
+    assert asked == [expected]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [("", "cpu"), ("--device mps", "mps"), ("--device auto", "auto"), ("--forget all", "auto")],
+)
+def test_a_resumed_run_evaluates_on_the_device_that_its_node_remembers(
+    options: str, expected: str, tmp_path: Path
+) -> None:
+    remember_options(tmp_path, ["--precision=bf16", "--device=cpu"])
+    arguments = build_parser(["train"]).parse_args(f"train {options}".split())
+    assert train._device_of_node(arguments, tmp_path) == expected
+
+
+def test_the_released_abbreviation_of_an_export_s_dtype_still_works() -> None:
+    assert build_parser(["export"]).parse_args(["export", "out", "--d", "bf16"]).dtype == "bf16"

@@ -237,7 +237,7 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
 
 def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*arguments: object) -> None:
-        patiences.append(arguments[-1])
+        patiences.append(arguments[5])
         raise scoring.ScorerHangs("hung")
 
     async def scene(machine: Machine) -> None:

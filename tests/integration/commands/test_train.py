@@ -171,7 +171,8 @@ def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--device", "cuda:99"))
         assert owner.process.wait(PATIENCE_S) == 2
-    assert "this machine cannot train: --device cuda:99" in owner.words()
+    assert "--device cuda:99 cannot be used" in owner.words()
+    assert not list(tmp_path.rglob("run.spec"))
 
 
 @pytest.mark.exhaustive

@@ -12,6 +12,7 @@ import pytest
 import torch
 from tiny_checkpoint import END_OF_TURN, write_checkpoint
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
@@ -164,3 +165,9 @@ def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> 
     assert chat.task.answer(model, prompt, 0.0) == ("z", True)
     script += [letter, letter, END_OF_TURN]
     assert chat.task.answer(model, prompt, math.inf) == ("zz", False)
+
+
+def test_the_child_evaluates_on_the_device_that_is_asked_for(chat: Run) -> None:
+    request = ScoreRequest(chat.directory, ScoreOptions(is_urgent=True), device="cuda:99")
+    with pytest.raises(UserError, match="--device cuda:99 cannot be used"):
+        scoring._score_here(request, lambda _: None)
