@@ -37,6 +37,10 @@ class NotConvertibleError(UserError):
     """A model that only llama.cpp's own converter may write as GGUF."""
 
 
+class NotFiniteError(UserError):
+    """A model's logits or gradients are not finite. In fp16 the cause may be an overflow."""
+
+
 class StoreError(P2PDilocoError):
     """The node's directory cannot be read or written as needed."""
 

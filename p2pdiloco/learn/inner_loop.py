@@ -238,7 +238,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         """All ranks have it, and so pack alike, whichever has run out of memory since."""
         self._layers = [m for m in model.modules() if hasattr(m, "gradient_checkpointing")]
         has_delta_rule = any(type(m).__name__.endswith("GatedDeltaNet") for m in model.modules())
-        if has_delta_rule and self._traits.kind == "cuda" and not find_spec("fla"):
+        if has_delta_rule and self._traits.speeds_up_linear_attention and not find_spec("fla"):
             self.remarks.add(
                 "this model's linear attention runs as a slow loop; for its kernels: "
                 + install_command("flash-linear-attention")

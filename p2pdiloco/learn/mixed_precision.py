@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotFiniteError
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
@@ -15,9 +15,9 @@ FIRST_LOSS_SCALE = 2.0**14
 """A quarter of `torch.amp.GradScaler`'s, since each halving costs a step of every new learner."""
 GROWTH_STEPS = 2000
 """The scale doubles after so many finite gradients in a row, as in `torch.amp.GradScaler`."""
-SKIPPED_STEPS_MAX = 64
-"""After so many in a row the scale has long been 1, so the activations overflow. Some models that
-were trained in bf16 do that."""
+OVERFLOWS_MAX = 3
+"""fp16 is given up after so many steps in a row overflow in a way that no loss scale can cure: in
+the forward pass, or at a scale of 1. A single odd batch is only skipped."""
 
 
 class MixedPrecision:
@@ -33,7 +33,9 @@ class MixedPrecision:
         # With a 4-bit base, one learner's GPUs may differ in type. Their gradients are summed.
         self._scales = self.dtype == torch.float16 or (precision, self._kind) == ("4bit", "cuda")
         self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
-        self._num_finite = self._num_skipped = 0
+        self._num_finite = self._num_overflows = 0
+        self._losses: list[Tensor] = []
+        """The losses of this step's passes in fp16. Only a step that has failed reads them."""
 
     def autocast(self) -> AbstractContextManager[object]:
         """The context of a forward pass."""
@@ -42,6 +44,8 @@ class MixedPrecision:
 
     def backward(self, loss: Tensor) -> None:
         """Adds the gradient of the loss, times the scale."""
+        if self.dtype == torch.float16:
+            self._losses.append(loss.detach())
         torch.autograd.backward(loss * self.loss_scale if self._scales else loss)
 
     def unscale(self, parameters: Iterable[Tensor]) -> None:
@@ -51,19 +55,26 @@ class MixedPrecision:
             torch._foreach_mul_(gradients, 1 / self.loss_scale)
 
     def update(self, is_finite: bool) -> None:
-        """Halves the scale after a gradient that is not finite, and raises it slowly otherwise."""
+        """Halves the scale after a gradient that is not finite, and raises it slowly otherwise.
+        Raises NotFiniteError if the model overflows fp16 at any scale."""
+        if self.dtype == torch.float16:
+            self._count_overflow(is_finite)
         if self._scales:
             self._num_finite = self._num_finite + 1 if is_finite else 0
-            self._num_skipped = 0 if is_finite else self._num_skipped + 1
-            if self._num_skipped > SKIPPED_STEPS_MAX:
-                raise UserError(
-                    "this model overflows fp16 at any loss scale; join with --precision bf16 or "
-                    "float32, which are slower on this device"
-                )
             if not is_finite:
                 self.loss_scale = max(1.0, self.loss_scale / 2)
             elif self._num_finite % GROWTH_STEPS == 0:
                 self.loss_scale *= 2
+
+    def _count_overflow(self, is_finite: bool) -> None:
+        losses = self._losses
+        self._losses = []
+        if is_finite:
+            self._num_overflows = 0
+        elif self.loss_scale == 1 or not all(loss.isfinite() for loss in losses):
+            self._num_overflows += 1
+        if self._num_overflows >= OVERFLOWS_MAX:
+            raise NotFiniteError("the model overflows fp16 at any loss scale")
 
 
 def fastest_precision(

@@ -1,6 +1,8 @@
 """Asks torch which row of `devices` a device has, and sets torch up for it."""
 
-from contextlib import suppress
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import torch
 
@@ -12,8 +14,34 @@ _MPS_FRACTION_MAX = 2.0
 _CDNA_ARCHITECTURES = ("gfx90a", "gfx94", "gfx95")
 _RDNA3_ARCHITECTURES = ("gfx11", "gfx12")
 
+_avoids_fp16 = False
+
 
 def traits_of(device: torch.device | str) -> DeviceTraits:
+    """Returns the traits by which this process plans, loads and computes on the device."""
+    row = row_of(device)
+    return row.without_fp16() if _avoids_fp16 else row
+
+
+def avoid_fp16(avoids: bool = True) -> None:
+    """Takes fp16 out of `traits_of` for this process. The memory plan, the loader and autocast all
+    ask that function, so they agree. A model that is loaded already must be loaded again."""
+    global _avoids_fp16
+    _avoids_fp16 = avoids
+
+
+@contextmanager
+def avoiding_fp16() -> Iterator[None]:
+    """Applies `avoid_fp16` during the block."""
+    before = _avoids_fp16
+    avoid_fp16()
+    try:
+        yield
+    finally:
+        avoid_fp16(before)
+
+
+def row_of(device: torch.device | str) -> DeviceTraits:
     """Returns the device's row. It makes no context on the device."""
     device = torch.device(device)
     if device.type == "xpu":
@@ -77,6 +105,12 @@ def forget_shapes(device: torch.device) -> None:
     module = torch.get_device_module(device)
     for name in ("clear_graph_cache", "empty_cache"):
         getattr(module, name, lambda: None)()
+
+
+def free_unused_memory(device: torch.device | str) -> None:
+    """Gives the memory of models that were dropped back to the device, where a plan can see it."""
+    gc.collect()
+    getattr(torch.get_device_module(torch.device(device)), "empty_cache", lambda: None)()
 
 
 def is_out_of_memory(error: Exception) -> bool:

@@ -38,11 +38,19 @@ class DeviceTraits:
     """Whether `torch.compile` can make kernels for training on it."""
     caches_shapes: bool = False
     """Whether it keeps a compiled graph for every shape that an operation has had."""
+    speeds_up_linear_attention: bool = False
+    """Whether flash-linear-attention is worth advising. Its kernels are Triton's, which uses no
+    tensor cores before Ampere."""
 
     @property
     def half(self) -> FloatType:
         """The 16-bit type in which it holds a frozen base."""
         return "fp16" if self.precision == "fp16" else "bf16"
+
+    def without_fp16(self) -> "DeviceTraits":
+        """Returns the row for a model that overflows fp16. A 4-bit base then computes in float32,
+        and a base in 16 bits is held in bf16."""
+        return replace(self, precision="float32") if self.precision == "fp16" else self
 
 
 CPU = DeviceTraits(
@@ -67,6 +75,7 @@ AMPERE = replace(
     fuses_attention=_ALL,
     fuses_grouped_attention=HALVES,
     compiles=True,
+    speeds_up_linear_attention=True,
 )
 """Compute capability 8.0 or more. Only FlashAttention takes grouped heads, and only in 16 bits."""
 VOLTA = replace(_CUDA, precision="fp16", fuses_attention=("float32", "fp16"), compiles=True)
@@ -76,7 +85,7 @@ PASCAL = replace(_CUDA, fuses_attention=("float32", "fp16"))
 
 CDNA = replace(AMPERE, has_tf32=False)
 """AMD's Instinct GPUs from the MI200 on. ROCm calls its devices `cuda`."""
-RDNA3 = replace(_CUDA, precision="bf16", compiles=True)
+RDNA3 = replace(_CUDA, precision="bf16", compiles=True, speeds_up_linear_attention=True)
 """Radeon RX 7000 and later. On many of them, torch leaves fused attention off as experimental."""
 OLDER_AMD = replace(_CUDA, precision="fp16")
 

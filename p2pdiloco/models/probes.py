@@ -13,10 +13,11 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotFiniteError, UserError
+from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import LOGIT_COPIES
+from p2pdiloco.models.fit import LOGIT_COPIES, Precision, product_type
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.spec import Footprint
 
@@ -54,6 +55,19 @@ def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
     model.train()
     _require_finite(logits)
     return logits
+
+
+@torch.no_grad()
+def overflows_fp16(model: PreTrainedModel, precision: Precision) -> bool:
+    """Whether a language model in this precision computes in fp16, and gets logits that are not
+    finite. Some that were trained in bf16, such as Gemma 3, do so for any input."""
+    if product_type(precision, traits_of(model.device)) != "fp16":
+        return False
+    was_training = model.training
+    with torch.autocast(model.device.type, torch.float16):
+        logits = model.eval()(input_ids=_probe(model), use_cache=False).logits
+    model.train(was_training)
+    return not logits.isfinite().all()
 
 
 def require_same_logits(rebuilt: PreTrainedModel, logits: Tensor, expected: Tensor) -> float:
@@ -166,7 +180,9 @@ def _num_values(weight: Tensor) -> int:
 
 def _require_finite(logits: Tensor) -> None:
     if not logits.isfinite().all():
-        raise UserError("the model's logits are not finite; its weights hold NaN or are damaged")
+        raise NotFiniteError(
+            "the model's logits are not finite; its weights hold NaN or are damaged"
+        )
 
 
 def _probe_images(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:

@@ -18,7 +18,7 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import SYSTEM_FILE
 from p2pdiloco.export.modelfile import end_tokens_of
 from p2pdiloco.models import earlier
-from p2pdiloco.models.accelerators import activate, float_type, traits_of
+from p2pdiloco.models.accelerators import activate, avoiding_fp16, float_type, traits_of
 from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
@@ -147,7 +147,8 @@ def _load(directory: Path, device: str) -> PreTrainedModel:
     if room and room.precision == "4bit":
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
-        model = load_checkpoint(source, "4bit", room.device)
+        with avoiding_fp16():  # Some models overflow it, and a few answers need little speed.
+            model = load_checkpoint(source, "4bit", room.device)
     else:
         placement: dict[str, object] = {"device_map": room.device} if room else {}
         if room and room.precision != _stored_precision(config):

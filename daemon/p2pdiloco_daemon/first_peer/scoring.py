@@ -271,10 +271,12 @@ def _measure(task: "Task", model: "PreTrainedModel", sample_share: float) -> Mea
 
 def _measure_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
     """Plays the held-out tasks with a new policy, since an engine takes its model over."""
+    from p2pdiloco.models.accelerators import avoiding_fp16
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco_daemon.rl.held_out import play_unseen
 
-    policy = task.policy(room.precision, room.device)
+    with avoiding_fp16():
+        policy = task.policy(room.precision, room.device)
     set_weights(policy, task.spec, anchors)
     reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
     return Measured(-reward, precision=room.precision)

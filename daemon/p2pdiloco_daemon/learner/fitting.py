@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from p2pdiloco.learn.mixed_precision import fastest_precision
-from p2pdiloco.models.accelerators import limit_memory, traits_of
+from p2pdiloco.models.accelerators import avoid_fp16, limit_memory, row_of, traits_of
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import TABLE
 from p2pdiloco.models.fit import (
@@ -38,15 +38,17 @@ _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
 
 def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
     """Returns how this learner computes, and why. Each earlier end by OOM makes it use less.
+    After an overflow, the whole process does without fp16.
 
     The ranks of a group call it together, each with its own device, and get the same fit.
     """
+    avoid_fp16(start.avoids_fp16)
     device = measure_device(spec, start.device, start.threads)
     if is_limited := device.traits.shares_host_memory and start.budget_bytes < device.free_bytes:
         device = replace(device, free_bytes=start.budget_bytes)
     wanted = Preferences.model_validate_json(start.preferences)
     if start.more_devices:
-        device = _weakest(device)
+        device = _weakest(device, start)
         fit, where = _plan_rank(spec, device, wanted, start), "each device"
     else:
         if not device.traits.fuses_attention:
@@ -55,14 +57,15 @@ def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
         fit, where = _plan(spec, device, wanted, start), start.device
     planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
     limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
+    overflow = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
     if start.num_oom_kills:
-        return fit, "an earlier learner ran out of memory"
+        return fit, f"{overflow}an earlier learner ran out of memory"
     free = f"{device.free_bytes / 1e9:.1f} GB"
     why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
     if fit.precision == "4bit" and not wanted.precision and stored_precision(spec) != "4bit":
         half = learner_bytes(spec, Fit(device.traits.half, 1, True), device.traits) / USABLE_SHARE
         why += f", so the base is quantized; 16 bits would need {half / 1e9:.1f} GB"
-    return fit, why
+    return fit, overflow + why
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
@@ -78,14 +81,15 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
     )
 
 
-def _weakest(own: Device) -> Device:
+def _weakest(own: Device, start: Start) -> Device:
     """Returns the least memory and ability of all ranks. Ranks on the CPU share one memory."""
     num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
-    ranked = [_PRECISIONS.index(own.fastest), -TABLE.index(own.traits)]
+    ranked = [_PRECISIONS.index(own.fastest), -TABLE.index(row_of(start.device))]
     least = torch.tensor([own.free_bytes // num_sharing, *ranked])
     dist.all_reduce(least, dist.ReduceOp.MIN)
     free_bytes, precision, row = least.tolist()
-    return Device(free_bytes, _PRECISIONS[precision], own.cpu_threads, TABLE[-row])
+    traits = TABLE[-row].without_fp16() if start.avoids_fp16 else TABLE[-row]
+    return Device(free_bytes, _PRECISIONS[precision], own.cpu_threads, traits)
 
 
 def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:

@@ -43,7 +43,7 @@ from p2pdiloco_daemon.learner.messages import (
     Start,
     Stop,
 )
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE
 from p2pdiloco_daemon.system.memory import count_oom_kills
 from p2pdiloco_daemon.system.processes.child import Child, Connection
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -184,6 +184,7 @@ class Learner(Supervisor[Command, Message]):
         has_own_data = options.spec.data.source == "own"
         self.evaluations = LocalEvaluations(options.eval_every_steps, has_own_data)
         self._score_precision = "float32"
+        self._avoids_fp16 = False
         self._num_oom_kills = 0
         self._system_oom_kills = 0
         """The kernel's count when the present process was started."""
@@ -362,6 +363,11 @@ class Learner(Supervisor[Command, Message]):
         return await super()._live()
 
     async def _cause_of_death(self, child: Child[Command]) -> str:
+        if child.process.returncode == OVERFLOW_CODE:
+            if self._options.preferences.precision == "fp16":
+                return "the model overflows fp16; use --precision auto, which then does without it"
+            self._avoids_fp16 = True
+            return "the model overflows fp16, so the learner restarts without it, which is slower"
         if child.process.returncode == OUT_OF_MEMORY_CODE:
             self._num_oom_kills += 1
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
@@ -397,6 +403,7 @@ class Learner(Supervisor[Command, Message]):
             budget_bytes=options.budget_bytes,
             worker=options.worker,
             write_limit=options.write_limit or 0,
+            avoids_fp16=self._avoids_fp16,
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:
@@ -444,7 +451,10 @@ class Learner(Supervisor[Command, Message]):
         base below float32."""
         match message:
             case messages.Alive():
-                self._watchdog.progress(Activity.__members__.get(message.activity))
+                activity = Activity.__members__.get(message.activity)
+                if activity is Activity.WARMING_UP and self._options.device != "cpu":
+                    activity = Activity.WARMING_UP_GPU
+                self._watchdog.progress(activity)
             case messages.Evaluated() if message.step:
                 self._num_hangs = self._num_deaths = 0
             case IncomingScored() if message.was_scored:

@@ -69,6 +69,8 @@ class Start:
     """The backend of a rollout worker, for which the fit leaves room."""
     write_limit: int = 0
     """The node's write budget in bytes a day; 0 for the default."""
+    avoids_fp16: bool = False
+    """Whether the model has overflowed fp16 in an earlier learner."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,14 @@ from pathlib import Path
 
 import torch
 
-from p2pdiloco.errors import P2PDilocoError, StoreError, one_line
+from p2pdiloco.errors import NotFiniteError, P2PDilocoError, StoreError, one_line
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate, is_out_of_memory
 from p2pdiloco.models.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
 from p2pdiloco.models.presets import num_parameters
+from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -41,7 +42,7 @@ from p2pdiloco_daemon.learner.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, running_ranks
+from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE, running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
@@ -117,6 +118,8 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start)
     model = task.model(fit.precision, start.device)
+    if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
+        raise NotFiniteError("the model overflows fp16")  # before an evaluation reports NaN
     trainer = task.trainer(model, start.node_key, start.device, fit)
     overhead_s = _warm_up(control, trainer) if spec.inner.batch_steps > 1 else 0.0
     local = replace(_prepare(start, spec, task, trainer, why_fit), overhead_s=overhead_s)
@@ -237,6 +240,9 @@ if __name__ == "__main__":
     enable_stack_dumps()
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
+    except NotFiniteError as error:
+        os.write(2, f"{error}\n".encode())
+        os._exit(OVERFLOW_CODE)
     except (P2PDilocoError, MemoryError) as error:
         if not is_out_of_memory(error):  # which makes the next learner smaller, finally 4-bit
             sys.exit(str(error))

@@ -21,7 +21,7 @@ from typing import NoReturn
 import psutil
 from setproctitle import setproctitle
 
-from p2pdiloco.errors import P2PDilocoError, one_line
+from p2pdiloco.errors import NotFiniteError, P2PDilocoError, one_line
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
@@ -30,6 +30,8 @@ from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
+OVERFLOW_CODE = 76
+"""The exit code of a learner whose model overflows fp16, and must be loaded in another type."""
 
 POLL_S = 1.0
 STOPPED_POLLS_MAX = 30
@@ -186,4 +188,6 @@ def _words(error: Exception) -> str:
 
 
 def _exit_code(error: Exception) -> int:
+    if isinstance(error, NotFiniteError):
+        return OVERFLOW_CODE
     return OUT_OF_MEMORY_CODE if isinstance(error, MemoryError) else 1

@@ -13,7 +13,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.origin import stored_tensors
-from p2pdiloco.models.accelerators import activate
+from p2pdiloco.models.accelerators import activate, avoiding_fp16
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import USABLE_SHARE, Precision, stored_precision
@@ -65,8 +65,10 @@ def room_to_score(spec: RunSpec, device: str = "auto") -> Room:
 
 
 def load_to_score(task: Task, room: Room) -> PreTrainedModel:
-    """Computes in float32 on any device, so that rounding does not decide which model is best."""
-    return load_model(task, room, may_round=False)[0]
+    """Computes in float32 on any device, so that rounding does not decide which model is best.
+    A base that is stored in 4 bits computes in bf16 where that is fast, but never in fp16."""
+    with avoiding_fp16():
+        return load_model(task, room, may_round=False)[0]
 
 
 def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:

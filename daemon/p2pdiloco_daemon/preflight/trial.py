@@ -17,11 +17,17 @@ from platformdirs import user_cache_path
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import NotFiniteError, UserError, one_line
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.accelerators import activate, is_out_of_memory, traits_of
+from p2pdiloco.models.accelerators import (
+    activate,
+    avoiding_fp16,
+    free_unused_memory,
+    is_out_of_memory,
+    traits_of,
+)
 from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import balancing_coefficient
@@ -76,6 +82,14 @@ _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
     "finite, that it is causal, that a node rebuilds it faithfully, or "
     "that it takes a step; run `p2pdiloco check` on a member's machine, or watch the first to join"
+)
+_OVERFLOWS_FP16 = (
+    "the model overflows fp16, so GPUs that lack bf16, such as this one, train it without fp16, "
+    "which is slower"
+)
+_NOT_FINITE_IN_FP16 = (
+    "the model's values are not finite in fp16; use --precision auto, which does without fp16 "
+    "after an overflow"
 )
 
 
@@ -166,7 +180,8 @@ def try_draft(request: TrialRequest) -> report.Checked:
 
 
 def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialRequest) -> _Tried | None:
-    """Rebuilds the model as a node would, and takes a step; None if there is no room for a base."""
+    """Rebuilds the model as a node would, and takes a step; None if there is no room for a base.
+    Like a node, it tries again without fp16 after an overflow."""
     wanted = _usable_precision(spec, built, request.hardware.precision)
     try:
         if built.original:
@@ -176,7 +191,17 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialReques
     except NoRoom as error:
         inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
         return None
-    return _try_in_room(spec, built, request.directory, room, wanted)
+    try:
+        return _try_in_room(spec, built, request.directory, room, wanted)
+    except NotFiniteError as error:
+        if wanted == "fp16":
+            raise UserError(_NOT_FINITE_IN_FP16) from error
+        if wanted not in (None, "4bit") or traits_of(room.device).precision != "fp16":
+            raise
+    free_unused_memory(room.device)
+    inputs.warnings.append(_OVERFLOWS_FP16)
+    with avoiding_fp16():
+        return _try_model(spec, built, inputs, request)
 
 
 def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
@@ -319,7 +344,9 @@ def _take_step(
         if result.tokens:
             losses.append(result.loss)
         elif not may_overflow:
-            raise UserError(f"the first step's gradient is not finite (loss {result.loss:.3g})")
+            raise NotFiniteError(
+                f"the first step's gradient is not finite (loss {result.loss:.3g})"
+            )
     step_s = (clock() - started) * inner.batch_size / size
     return report.StepFacts(
         loss=losses[0], step_s=step_s, device=room.device, precision=fit.precision

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="ranks need Linux")
 
@@ -45,6 +45,7 @@ BOTH_HANG = "os.read(started[0], 1); os.read(started[0], 1); "
         ("hang()", "os.kill(os.getpid(), 9)", -9, "rank 2 (cpu) was killed (Killed): last words"),
         ("hang()", "fail(KeyError(7))", 1, "rank 2 (cpu) failed: KeyError: 7"),
         ("hang()", "fail(MemoryError('full'))", OUT_OF_MEMORY_CODE, "rank 2 (cpu) failed: full"),
+        ("hang()", "fail(rank_processes.NotFiniteError('fp16'))", OVERFLOW_CODE, "failed: fp16"),
         ("hang()", "signal.raise_signal(signal.SIGSTOP)", 1, "rank 2 (cpu) has been stopped"),
         (f"{BOTH_HANG}fail(OSError('Timed out'))", "pass", 1, "; rank 2 (cpu) "),
     ],

@@ -1,8 +1,12 @@
 """Gives the stand-in to each Python process that has this folder on its path and loads torch."""
 
+import os
 import sys
 
 if any(word in " ".join(sys.orig_argv) for word in ("forkserver", "parent_death")):
-    from benchmarks.harness.stand_in_device import install
+    from benchmarks.harness.stand_in_device import imitating, install
+    from p2pdiloco.models import devices
 
     install(has_float64=False, memory_bytes=4 << 30)
+    if row := os.environ.get("STAND_IN_ROW"):
+        (for_the_process := imitating(getattr(devices, row))).__enter__()

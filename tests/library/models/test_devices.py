@@ -7,7 +7,7 @@ import torch
 
 from p2pdiloco.learn.mixed_precision import MixedPrecision, fastest_precision
 from p2pdiloco.models import devices
-from p2pdiloco.models.accelerators import activate, has_native_bf16, traits_of
+from p2pdiloco.models.accelerators import activate, avoiding_fp16, has_native_bf16, traits_of
 from p2pdiloco.models.devices import DeviceTraits
 
 CARDS = {
@@ -93,6 +93,24 @@ def test_unlike_cards_scale_the_gradients_of_a_4_bit_base_alike(
     cards = (torch.device(plug_in(monkeypatch, card)) for card in ("GTX 1080", "T4", "RTX 3090"))
     (scale,) = {MixedPrecision("4bit", card).loss_scale for card in cards}
     assert scale > 1
+
+
+@pytest.mark.parametrize("card", [card for card, *_ in ROWS])
+def test_only_a_card_that_would_choose_fp16_changes_after_an_overflow(
+    card: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    row = traits_of(device := plug_in(monkeypatch, card))
+    with avoiding_fp16():
+        assert traits_of(device).half == "bf16"
+        assert (traits_of(device) == row) == (row.precision != "fp16")
+    assert traits_of(device) == row
+
+
+def test_the_kernels_of_linear_attention_are_advised_from_ampere_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rows = (traits_of(plug_in(monkeypatch, card)) for card in ("GTX 1080", "T4", "RTX 3090"))
+    assert [row.speeds_up_linear_attention for row in rows] == [False, False, True]
 
 
 def test_every_row_belongs_to_a_tested_card(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from tiny_checkpoint import tiny_model
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NotFiniteError, UserError
 from p2pdiloco.learn import inner_loop
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
@@ -212,11 +212,28 @@ def test_a_card_that_emulates_bf16_holds_the_base_in_fp16() -> None:
     assert plan_fit(RUN, Device(int(2.5 * GB), traits=VOLTA), Preferences()) == Fit("fp16", 1, True)
 
 
-def test_a_model_that_always_overflows_fp16_is_told() -> None:
+def step_in_fp16(precision: MixedPrecision, value: float, gain: float) -> None:
+    """Takes a step whose loss is value * gain ** 2, and whose gradient is gain ** 2."""
+    weight = torch.tensor(value, requires_grad=True)
+    precision.backward((weight.half() * gain * gain).float())
+    precision.update(bool(weight.grad.isfinite()))
+
+
+@pytest.mark.parametrize(
+    ("value", "num_steps"), [(1.0, 3), (1e-3, 17)], ids=["forward", "backward"]
+)
+def test_an_overflow_that_no_loss_scale_cures_is_told_soon(value: float, num_steps: int) -> None:
     precision = MixedPrecision("fp16", torch.device("cpu"))
-    with pytest.raises(UserError, match="--precision bf16"):
-        for _ in range(100):
-            precision.update(is_finite=False)
+    for _ in range(num_steps - 1):
+        step_in_fp16(precision, value, gain=300.0)
+    with pytest.raises(NotFiniteError, match="overflows fp16"):
+        step_in_fp16(precision, value, gain=300.0)
+
+
+def test_single_batches_that_overflow_fp16_are_only_skipped() -> None:
+    precision = MixedPrecision("fp16", torch.device("cpu"))
+    for gain in [300.0, 1.0] * 20:
+        step_in_fp16(precision, 1.0, gain)
 
 
 def with_config(**sizes: int) -> RunSpec:

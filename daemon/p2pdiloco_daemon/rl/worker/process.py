@@ -25,8 +25,16 @@ from typing import TypeVar, assert_never, get_args
 import torch
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.models.accelerators import activate, float_type, is_out_of_memory, limit_memory
+from p2pdiloco.models.accelerators import (
+    activate,
+    avoid_fp16,
+    float_type,
+    free_unused_memory,
+    is_out_of_memory,
+    limit_memory,
+)
 from p2pdiloco.models.fit import USABLE_SHARE, Precision, Preferences, stored_precision
+from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
@@ -414,8 +422,16 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
         gc.collect()  # the model of the failed attempt
         torch.cuda.empty_cache()
     precision, limits = _plan(start, spec, wanted, TORCH)
+    policy = task.policy(precision, start.device)
+    if wanted.precision != "fp16" and overflows_fp16(policy, precision):
+        control.post(Noted("the model overflows fp16, so the rollout worker does without it"))
+        del policy
+        free_unused_memory(start.device)
+        avoid_fp16()
+        precision, limits = _plan(start, spec, wanted, TORCH)
+        policy = task.policy(precision, start.device)
     return Engine(
-        task.policy(precision, start.device),
+        policy,
         limits,
         time.process_time if start.device == "cpu" else time.perf_counter,
         drafter=SuffixDrafter(),

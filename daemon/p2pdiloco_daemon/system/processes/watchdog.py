@@ -37,6 +37,8 @@ STARVED_CORES = 0.1
 class Activity(Enum):
     LOADING = "loading"
     WARMING_UP = "warming up"
+    WARMING_UP_GPU = "warming up its GPU"
+    """Libraries such as flash-linear-attention compile kernels for minutes in the first passes."""
     FIRST_STEP = "taking its first step"
     TRAINING = "training"
     SAVING = "saving"
@@ -46,8 +48,14 @@ class Activity(Enum):
     WAITING = "exchanging fragments or waiting"
 
 
-STARTING = (Activity.LOADING, Activity.WARMING_UP)
-_LENGTHY = (Activity.LOADING, Activity.FIRST_STEP, Activity.SAVING, Activity.PLAYING)
+STARTING = (Activity.LOADING, Activity.WARMING_UP, Activity.WARMING_UP_GPU)
+_LENGTHY = (
+    Activity.LOADING,
+    Activity.WARMING_UP_GPU,
+    Activity.FIRST_STEP,
+    Activity.SAVING,
+    Activity.PLAYING,
+)
 """The activities that report no progress, and whose length no earlier step predicts."""
 
 

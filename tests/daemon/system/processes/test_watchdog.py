@@ -42,7 +42,7 @@ def killed_after(
 
 @pytest.mark.parametrize("activity", Activity)
 def test_every_activity_has_a_deadline(activity: Activity) -> None:
-    is_lengthy = activity.name in ("LOADING", "FIRST_STEP", "SAVING", "PLAYING")
+    is_lengthy = activity.name in ("LOADING", "WARMING_UP_GPU", "FIRST_STEP", "SAVING", "PLAYING")
     found = [killed_after([(activity, FOREVER)], rate) for rate in (STOPPED, ASLEEP, SPINNING)]
     assert found == pytest.approx([20, 120, 600] if is_lengthy else [20, 60, 60], rel=0.11)
 
