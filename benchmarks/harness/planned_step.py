@@ -26,13 +26,15 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, Manifest, RunSpec
 
 @dataclass
 class Chats:
-    """The same batch at every step. All tokens are targets, which takes the most memory."""
+    """The same batch at every step. All tokens are targets and no prefix is shared, which takes
+    the most memory."""
 
     lengths: Sequence[int]
     cursor: int = 0
 
     def next_batch(self, batch_size: int) -> list[Example]:
-        return [Example(3 + np.arange(n + 1) % 251, np.ones(n + 1, np.bool_)) for n in self.lengths]
+        tokens = (3 + (first + np.arange(n + 1)) % 251 for first, n in enumerate(self.lengths))
+        return [Example(each, np.ones(len(each), np.bool_)) for each in tokens]
 
 
 def run_of(base: Path, length: int) -> RunSpec:

@@ -6,6 +6,7 @@ from functools import wraps
 import torch
 
 from p2pdiloco.errors import one_line
+from p2pdiloco.learn.shortcuts import leave_to_compiler
 from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.sharding import blocks_of
 
@@ -23,6 +24,7 @@ class CompiledLayers:
             self.problem = "the model has no list of layers"
         else:
             _fail_in_forward_passes()
+            leave_to_compiler(model)
             for block in blocks:
                 block.forward = self._compiled(block.forward)
 

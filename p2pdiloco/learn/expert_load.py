@@ -11,8 +11,9 @@ from p2pdiloco.models.experts import expert_modules
 class ExpertCounter:
     """Counts by forward hooks on the device, without waiting for it.
 
-    Padding is left out. Gradient checkpointing counts every token twice, so only the shares within
-    a layer have a meaning. Experts that are not called with the routers' choices are not counted.
+    Padding is left out, and a node of a prefix tree counts for each of its examples. Gradient
+    checkpointing counts every token twice, so only the shares within a layer have a meaning.
+    Experts that are not called with the routers' choices are not counted.
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
@@ -31,7 +32,7 @@ class ExpertCounter:
 
     def _note_mask(self, _model: object, _inputs: object, options: dict[str, object]) -> None:
         mask = options.get("attention_mask")
-        self._mask = mask.flatten() if isinstance(mask, Tensor) else None
+        self._mask = mask.flatten() if isinstance(mask, Tensor) and mask.ndim == 2 else None
 
     def _count(self, name: str, module: torch.nn.Module, inputs: tuple[object, ...]) -> None:
         """Counts a layer's choices: its second input, int64 [tokens, experts per token]. One more
@@ -42,8 +43,9 @@ class ExpertCounter:
         rest = module.num_experts
         assert isinstance(rest, int)
         bins = chosen.long().clamp(max=rest)
+        weights = torch.ones_like(bins)
         if self._mask is not None and len(self._mask) == len(bins):
-            bins = bins.masked_fill(self._mask[:, None] == 0, rest)
+            weights *= self._mask[:, None]
         if name not in self._counts:
             self._counts[name] = bins.new_zeros(rest + 1)
-        self._counts[name].index_add_(0, bins.flatten(), torch.ones_like(bins).flatten())
+        self._counts[name].index_add_(0, bins.flatten(), weights.flatten())

@@ -18,9 +18,11 @@ from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import StoreError, UserError, install_command
 from p2pdiloco.learn.cross_entropy import head_of
+from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
+from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.fit import Fit, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
@@ -39,12 +41,11 @@ step, and doubles the wait."""
 
 OVERHEAD_TOKENS, OVERHEAD_PASSES = 4, 3
 """The fixed cost of a pass is the shortest time of so many, with so few tokens."""
+TIMED_PREFIX_TOKENS_MAX = 128
+"""The cost of a longer common prefix is extrapolated, which keeps the warm-up short."""
 
 FORGET_SHAPES_STEPS = 32
 """A device that keeps a graph for each shape frees them so often. Compiling takes a few steps."""
-
-PADDING_TOKENS_MAX = 512
-"""A row that would need more padding begins a new pass, which costs less."""
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -75,6 +76,8 @@ class FittedLoop(LocalModel):
         fit: Fit,
     ) -> None:
         super().__init__(model, spec, fragments, device, fit.precision)
+        self.remarks: set[str] = set()
+        """Sentences for the log on what makes the steps slower or larger than usual."""
         self._traits = traits = traits_of(device)
         product = product_type(fit.precision, traits)
         if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
@@ -82,6 +85,21 @@ class FittedLoop(LocalModel):
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
         self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
+
+    @cached_property
+    def _kernels(self) -> Kernels:
+        """Those of a language model, which the first use probes."""
+        with self._precision.autocast():
+            kernels = Kernels(self.model)
+        if kernels.objection:
+            self.remarks.add(f"layers are not fused, so steps are slower: {kernels.objection}")
+        return kernels
+
+    def _can_share_prefixes(self) -> bool:
+        """Whether the model takes prefix trees. Ranks may differ, as each lays out its share."""
+        if objection := objection_to_trees(self.model):
+            self.remarks.add(f"a common prefix is computed for each example: {objection}")
+        return objection is None
 
     def _with_room(self, accumulate: Callable[[], T], num_examples: int) -> T:
         """Repeats a step's passes with smaller fits until they and the moments have room."""
@@ -139,18 +157,6 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
     supplies the examples and their loss."""
 
     _dealt: DealtStream[Any] | None = None
-
-    def __init__(
-        self,
-        model: torch.nn.Module,
-        spec: InnerSpec,
-        fragments: Sequence[Fragment],
-        device: torch.device | str,
-        fit: Fit,
-    ) -> None:
-        super().__init__(model, spec, fragments, device, fit)
-        self.remarks: set[str] = set()
-        """Sentences for the log on what makes the steps slower or larger than usual."""
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
         """The next batch, in the order in which it is cut into micro-batches."""
@@ -214,8 +220,8 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
 
 
 class InnerLoop(MicroBatchLoop[Row]):
-    """The loop of text and chats. Short examples share a row, where the model keeps them apart.
-    Without a `fit` it starts with whole batches."""
+    """The loop of text and chats. Examples share a row and their common prefix, where the model
+    keeps them apart. Without a `fit` it starts with whole batches."""
 
     def __init__(
         self,
@@ -233,7 +239,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         super().__init__(model, spec, fragments, device, fit)
         if fit.precision == "4bit" and not self._traits.shares_host_memory:
             keep_embedding_on_host(self.model)
-        self._objective = objective or Objective(self.model)
+        self._objective = objective or Objective(self.model, takes_trees=True)
         self._planned = fit
         """All ranks have it, and so pack alike, whichever has run out of memory since."""
         self._layers = [m for m in model.modules() if hasattr(m, "gradient_checkpointing")]
@@ -255,12 +261,31 @@ class InnerLoop(MicroBatchLoop[Row]):
     def cursor(self, value: int) -> None:
         self._stream.cursor = value
 
-    def measure_overhead_s(self, clock: Callable[[], float]) -> float:
-        """Returns the time that a larger batch would save for each pass: launching kernels, and
-        reading or dequantizing the weights. Weights, moments and the stream stay as they are."""
-        if self.fit.micro_batch_size == 1 and (self._traits.kind == "cpu" or not self.fit.budget):
+    def tune_kernels(self, clock: Callable[[], float]) -> None:
+        """Measures which form of attention is the fastest here; `clock` gives seconds."""
+        self._kernels.tune(self._precision.dtype, clock)
+
+    def measure_overhead_s(self, clock: Callable[[], float], prefix_tokens: int = 0) -> float:
+        """Returns the time that a larger batch would save for each pass: launching kernels, reading
+        or dequantizing the weights, and computing the `prefix_tokens` that examples have in common.
+        Weights, moments and the stream stay as they are."""
+        shares_prefix = bool(prefix_tokens and self._layout.trees)
+        takes_more_rows = self.fit.budget and (shares_prefix or self._traits.kind != "cpu")
+        if self.fit.micro_batch_size == 1 and not takes_more_rows:
             return 0.0
-        [example], times_s = _as_examples(np.ones((1, OVERHEAD_TOKENS + 1), np.int64)), []
+        empty_s = self._shortest_pass_s(OVERHEAD_TOKENS, clock)
+        if not shares_prefix:
+            return empty_s
+        timed_tokens = min(prefix_tokens, TIMED_PREFIX_TOKENS_MAX)
+        prefix_s = self._shortest_pass_s(OVERHEAD_TOKENS + timed_tokens, clock) - empty_s
+        return empty_s + max(0.0, prefix_s) * prefix_tokens / timed_tokens
+
+    def _shortest_pass_s(self, num_tokens: int, clock: Callable[[], float]) -> float:
+        """Times passes of an example whose last token alone is a target, like a prefix."""
+        is_last = np.arange(num_tokens + 1) == num_tokens
+        sequence = Example(np.ones(num_tokens + 1, np.int64), is_last)
+        example = Example.joined([sequence] * self._objective.num_sequences)
+        times_s = []
         for _ in range(OVERHEAD_PASSES):
             started = clock()
             self._accumulate([[example]])
@@ -276,30 +301,39 @@ class InnerLoop(MicroBatchLoop[Row]):
         rows = super()._draw()
         examples, budget = [example for (example,) in rows], self._planned.budget
         # Short examples must not be packed into rows beyond the budget.
-        num_long = sum(not budget.num_rows(self._width(row)) for row in rows) if budget else 0
+        widths = map(self._layout.width, rows)
+        num_long = sum(not budget.num_rows(width) for width in widths) if budget else 0
         groups = filter(None, (examples[:num_long], examples[num_long:]))
         packed = [row for group in groups for row in pack(group)]
         return packed if len(packed) < len(rows) and self._packs else rows
 
-    def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
-        """Cuts the rows, which come widest first, by the budget, and checkpoints one beyond it."""
-        if not (budget := self.fit.budget):
-            yield from super()._passes(examples)
-            return
-        for rows, factor in self.parallelism.micro_batches(examples, len(examples)):
-            while rows:
-                size = budget.num_rows(width := self._width(rows[0]))
-                if self.fit.gradient_checkpointing:
-                    for layer in self._layers:
-                        vars(layer)["gradient_checkpointing"] = not size
-                near = (width - self._width(row) <= PADDING_TOKENS_MAX for row in rows[:size])
-                count = max(1, sum(near))
-                yield rows[:count], factor
-                rows = rows[count:]
+    def _accumulate(self, examples: Sequence[Row]) -> float:
+        with self._kernels.applied():
+            return super()._accumulate(examples)
 
-    def _width(self, row: Row) -> int:
-        width = max(1, sum(len(example.tokens) - 1 for example in row))
-        return width + -width % WIDTH_MULTIPLE if self._traits.caches_shapes else width
+    def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
+        """Lays out this rank's rows. With a budget, only a pass beyond it is checkpointed."""
+        budget = self.fit.budget
+        size = len(examples) if budget else self.fit.micro_batch_size
+        for rows, factor in self.parallelism.micro_batches(examples, size):
+            for planned in self._layout.passes(rows, budget):
+                if budget and self.fit.gradient_checkpointing:
+                    for layer in self._layers:
+                        vars(layer)["gradient_checkpointing"] = planned.is_beyond_budget
+                yield planned.rows, factor
+
+    @property
+    def _layout(self) -> Layout:
+        width_multiple = WIDTH_MULTIPLE if self._traits.caches_shapes else 1
+        if not self._takes_trees:
+            return Layout(width_multiple)
+        skips = self._kernels.skips_masked_pairs
+        return Layout(width_multiple, tree_rules(self.model, self._objective.num_sequences, skips))
+
+    @cached_property
+    def _takes_trees(self) -> bool:
+        is_known = isinstance(self.model, PreTrainedModel)
+        return is_known and self._objective.takes_trees and self._can_share_prefixes()
 
     @cached_property
     def _packs(self) -> bool:

@@ -18,8 +18,15 @@ from p2pdiloco.learn.packing import Batch, Row, collate, forward
 class Objective:
     """How a task collates its examples, and their loss. This one is next-token cross-entropy."""
 
-    def __init__(self, model: PreTrainedModel) -> None:
+    num_sequences = 1
+    """The sequences that are joined in each of its examples."""
+    takes_trees = False
+
+    def __init__(self, model: PreTrainedModel, *, takes_trees: bool = False) -> None:
+        """With `takes_trees`, a row may be a `Tree`. That is far wider than a pass has room for,
+        unless it is still one when it is collated."""
         self.model = model
+        self.takes_trees = takes_trees
 
     def collate(self, rows: Sequence[Row]) -> Batch:
         return collate(self.model, rows)

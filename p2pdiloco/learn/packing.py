@@ -2,6 +2,7 @@
 
 transformers keeps the examples of a row apart where their `position_ids` start again at 0, as long
 as it gets no `attention_mask`. Padding is on the right, where a causal model never looks.
+A row may also be a prefix tree, which brings its own mask.
 
 Shapes: B rows, S tokens, N targets, H hidden, V vocabulary.
 """
@@ -10,6 +11,7 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,6 +22,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.learn.prefix_tree import Integers, Tree, attention_mask, merge
 from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import balancing_coefficient, expert_modules
 from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent, num_embeddings
@@ -30,7 +33,7 @@ Row = Sequence[Example]
 WIDTH_MULTIPLE = 64
 """Rows are padded to a multiple of this on a device that keeps a graph for each shape."""
 
-_SEES_OTHERS = "in this architecture an example would see the one before it"
+SEES_OTHERS = "in this architecture an example would see the one before it"
 
 _ROUNDING_SHARE = 0.05
 """Logits that differ by more than this share of the largest one differ by more than bf16 rounds."""
@@ -47,7 +50,10 @@ class Batch:
     positions_bs: Tensor | None = None
     """None if each row is one example."""
     real_bs: Tensor | None = None
-    """0 at padding, for routers to leave it out of their counts; None if there is no need."""
+    """For the routers' counts, the number of examples that each input stands for: 0 at padding.
+    None if there is no need."""
+    ends_bs: Tensor | None = None
+    """`Nodes.ends`, if the rows are trees."""
 
 
 def pack(examples: Sequence[Example]) -> list[Row]:
@@ -69,12 +75,11 @@ def pack(examples: Sequence[Example]) -> list[Row]:
 
 
 def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
-    """Builds the batch on the host, and moves it to the model's device in one copy."""
-    width = max(sum(map(_length, row)) for row in rows)
-    device = next(model.parameters()).device
-    if traits_of(device).caches_shapes and isinstance(model, PreTrainedModel):
-        known = getattr(model.config.get_text_config(), "max_position_embeddings", width)
-        width = max(width, min(known, width + -width % WIDTH_MULTIPLE))
+    """Builds the batch on the host, and moves it to the model's device in one copy. Its targets
+    are in the order of the rows and their examples."""
+    if isinstance(rows[0], Tree):
+        return _collate_trees(model, rows)
+    width = _padded_width(model, max(sum(map(_length, row)) for row in rows))
     inputs, following, is_wanted, is_real, positions = np.zeros((5, len(rows), width), np.int64)
     for index, row in enumerate(rows):
         start = 0
@@ -85,16 +90,48 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
             positions[index, start:] = np.arange(width - start)
             start += _length(example)
     wanted = np.flatnonzero(is_wanted)
-    parts = [inputs.ravel(), following.ravel()[wanted], wanted, positions.ravel(), is_real.ravel()]
-    joined = torch.from_numpy(np.concatenate(parts)).to(device)
-    inputs_t, targets_n, wanted_n, positions_t, real_t = joined.split_with_sizes([*map(len, parts)])
+    parts = [inputs, following.ravel()[wanted], wanted, positions, is_real]
+    inputs_bs, targets_n, wanted_n, positions_bs, real_bs = _uploaded(model, parts)
     return Batch(
-        inputs_t.view(-1, width),
+        inputs_bs,
         targets_n,
         None if is_wanted.all() else wanted_n,
-        positions_t.view(-1, width) if max(map(len, rows)) > 1 else None,
-        real_t.view(-1, width) if not is_real.all() and expert_modules(model) else None,
+        positions_bs if max(map(len, rows)) > 1 else None,
+        real_bs if not is_real.all() and expert_modules(model) else None,
     )
+
+
+def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
+    trees = [merge([example.tokens[:-1] for example in row]) for row in rows]
+    width = _padded_width(model, max(len(tree.tokens) for tree in trees))
+    inputs, positions, counts, ends = np.zeros((4, len(rows), width), np.int64)
+    ends[:] = 1 + np.arange(width)  # padding attends to itself
+    targets, wanted = [], []
+    for index, (row, tree) in enumerate(zip(rows, trees, strict=True)):
+        span = np.s_[index, : len(tree.tokens)]
+        inputs[span], positions[span] = tree.tokens, tree.positions
+        counts[span], ends[span] = tree.counts, tree.ends
+        for example, path in zip(row, tree.paths, strict=True):
+            targets.append(example.tokens[1:][example.is_target[1:]])
+            wanted.append(index * width + path[example.is_target[1:]])
+    parts = [inputs, np.concatenate(targets), np.concatenate(wanted), positions, counts, ends]
+    inputs_bs, targets_n, wanted_n, positions_bs, counts_bs, ends_bs = _uploaded(model, parts)
+    real_bs = counts_bs if expert_modules(model) else None
+    return Batch(inputs_bs, targets_n, wanted_n, positions_bs, real_bs, ends_bs)
+
+
+def _padded_width(model: torch.nn.Module, width: int) -> int:
+    device = next(model.parameters()).device
+    if traits_of(device).caches_shapes and isinstance(model, PreTrainedModel):
+        known = getattr(model.config.get_text_config(), "max_position_embeddings", width)
+        return max(width, min(known, width + -width % WIDTH_MULTIPLE))
+    return width
+
+
+def _uploaded(model: torch.nn.Module, arrays: Sequence[Integers]) -> list[Tensor]:
+    joined = torch.from_numpy(np.concatenate([each.ravel() for each in arrays]))
+    parts = joined.to(next(model.parameters()).device).split_with_sizes([a.size for a in arrays])
+    return [part.view(array.shape) for part, array in zip(parts, arrays, strict=True)]
 
 
 def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | float]:
@@ -105,16 +142,20 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
     outside of training mode, so that a held-out loss is pure cross-entropy.
     """
     coefficient = balancing_coefficient(model) if model.training else 0.0
+    mask = None
+    if batch.ends_bs is not None and batch.positions_bs is not None:
+        mask = attention_mask(model, batch.ends_bs, batch.positions_bs)
     given = {
         "position_ids": batch.positions_bs,
-        "attention_mask": batch.real_bs,
+        "attention_mask": mask if batch.real_bs is None else batch.real_bs,
         "output_router_logits": True if coefficient else None,
     }
     options = {name: value for name, value in given.items() if value is not None}
     with ExitStack() as hooks:
         if batch.positions_bs is not None and batch.real_bs is not None:
+            remask = partial(_replace_mask, mask)
             hooks.enter_context(
-                model.base_model.register_forward_pre_hook(_unmask, with_kwargs=True)
+                model.base_model.register_forward_pre_hook(remask, with_kwargs=True)
             )
         output = model(input_ids=batch.inputs_bs, use_cache=False, **options)
     balancing = getattr(output, "aux_loss", None) if coefficient else None
@@ -129,7 +170,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     weights are. All ranks of a sharded model must call it together.
     """
     if is_recurrent(model):  # its trial would take the memory of whole chunks
-        return _SEES_OTHERS
+        return SEES_OTHERS
     half, size = PROBE_TOKENS // 2, num_embeddings(model)
     nudges: list[Tensor] = []
 
@@ -153,15 +194,17 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     if not influence_bsh.count_nonzero():
         return "a trial with packed rows showed nothing"
     if influence_bsh[:, :half].count_nonzero():
-        return _SEES_OTHERS
+        return SEES_OTHERS
     if (together.reshape_as(apart) - apart).abs().max() > _ROUNDING_SHARE * apart.abs().max():
         return "this architecture numbers the positions in its own way"
     return None
 
 
-def _unmask(_body: object, inputs: Any, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """Keeps the mask from the layers. The balancing loss is computed above them."""
-    return inputs, options | {"attention_mask": None}
+def _replace_mask(
+    mask: object, _body: object, inputs: Any, options: dict[str, Any]
+) -> tuple[Any, dict[str, Any]]:
+    """Keeps the routers' counts from the layers. The balancing loss is computed above them."""
+    return inputs, options | {"attention_mask": mask}
 
 
 def _length(example: Example) -> int:

@@ -96,10 +96,21 @@ class TokenBudget:
     row_tokens_max: int
     padding_tokens: int = 0
     """As in `PassMemory`."""
+    pair_share: float = 0.0
+    """The memory for a pair of tokens in a row, as a share of that for a token."""
+    num_sequences: int = 1
+    """The sequences that are joined in an example. In a plain pass each is a row of its own."""
 
     def num_rows(self, width: int) -> int:
         """How many rows of this width it holds; 0 if one is beyond it."""
         return self.num_tokens // min(width + self.padding_tokens, self.row_tokens_max)
+
+    def num_trees(self, width: int) -> int:
+        """How many prefix trees of this width it holds. They may be wider than the rows that it was
+        planned for, and then each token has more pairs."""
+        planned_width = min(self.num_tokens, self.row_tokens_max) // self.num_sequences
+        growth = (1 + self.pair_share * width) / (1 + self.pair_share * planned_width)
+        return int(self.num_tokens / (width * max(1.0, growth)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +149,8 @@ class Device:
     cpu_threads: int | None = None
     """None for an accelerator."""
     traits: DeviceTraits = CPU
+    prefix_tokens: int = 0
+    """The tokens that its learner's examples usually have in common at their beginning."""
 
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
@@ -173,10 +186,14 @@ def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
     padding = memory.padding_tokens * spec.traits.num_sequences
     most = _size_max(spec, device) * longest
     if device.cpu_threads:
-        most = min(most, device.cpu_threads * CPU_MICRO_BATCH_TOKENS)
+        # A long prefix, which each pass computes once, leaves as many tokens for the rest.
+        useful = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
+        most = min(most, useful)
+    costs = memory.kept, memory.peak
+    pair_share = max(each.per_pair / max(1, each.per_token) for each in costs)
 
     def having(num_tokens: int) -> Fit:
-        budget = TokenBudget(num_tokens, longest, padding)
+        budget = TokenBudget(num_tokens, longest, padding, pair_share, spec.traits.num_sequences)
         return replace(fit, micro_batch_size=max(1, num_tokens // longest), budget=budget)
 
     def needed_bytes(num_tokens: int) -> int:

@@ -100,6 +100,10 @@ class Task(ABC):
         """Returns how many of the sample's `count` items `score` evaluates; at least one."""
         return max(1, round(self.sample_share * count))
 
+    def prefix_tokens(self) -> int:
+        """Returns the tokens that two examples usually have in common at their beginning."""
+        return 0
+
     def score_tokens(self) -> int:
         """The size of the full sample, counted as a step's tokens are; 0 if it is unknown."""
         return 0

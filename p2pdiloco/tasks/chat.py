@@ -4,6 +4,7 @@ The template is applied and the answers are marked when the shards are made (`da
 steps and evaluations are those of text with fewer targets.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from statistics import median
@@ -13,6 +14,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import loss_and_matches
+from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
@@ -22,6 +24,8 @@ ANSWER_TOKENS_MIN = 16
 """Enough to see that a model chats where a label is wanted."""
 SHORT_ANSWER_TOKENS = 32
 """A label, a fact or a query. A longer answer is rarely right in only one wording."""
+PREFIX_EXAMPLES = 16
+"""So many held-out examples show how long the usual prefix is."""
 _MARKER = "7305918264"
 
 
@@ -30,6 +34,9 @@ class ChatTask(TextTask):
 
     def end_tokens(self) -> list[int]:
         return [*super().end_tokens(), *end_of_turn_ids(self.tokenizer)]
+
+    def prefix_tokens(self) -> int:
+        return usual_prefix(self.held_out[:PREFIX_EXAMPLES])
 
     def prompts(self) -> Iterator[Prompt]:
         """Each is a conversation up to its first answer."""
@@ -43,10 +50,9 @@ class ChatTask(TextTask):
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: Sequence[Example]
     ) -> tuple[float, float]:
-        if median(each.num_targets for each in examples) > SHORT_ANSWER_TOKENS:
-            return super()._loss_and_accuracy(model, examples)
         nats, matches = loss_and_matches(model, examples, self.spec.data.sequence_length)
-        return nats, matches / len(examples)
+        are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS
+        return nats, matches / len(examples) if are_short else math.nan
 
     @cached_property
     def _frame(self) -> str:

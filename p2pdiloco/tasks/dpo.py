@@ -15,10 +15,13 @@ from torch.nn.functional import logsigmoid
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
+from p2pdiloco.learn.cpu_attention import CpuAttention
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.evaluate import evaluating
 from p2pdiloco.learn.loss import Objective, mean_losses
 from p2pdiloco.learn.packing import Row
+from p2pdiloco.learn.prefix_tree import Tree, nodes_max
+from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.models.reference import Reference
 from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask
@@ -30,8 +33,10 @@ SCORE_PAIRS = 32
 class Preference(Objective):
     """The mean over pairs of -log sigmoid(margin)."""
 
+    num_sequences = 2
+
     def __init__(self, model: PreTrainedModel, reference: Reference, beta: float) -> None:
-        super().__init__(model)
+        super().__init__(model, takes_trees=True)
         self._reference, self._beta = reference, beta
         for name, module in model.named_modules():  # the reference has none, so it is only noise
             if isinstance(module, torch.nn.Dropout) and "lora_dropout" not in name:
@@ -54,12 +59,22 @@ class Preference(Objective):
 
     def log_odds(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
         """Returns log p(chosen) - log p(rejected), and the balancing loss."""
-        sides = [[pair.sequences(2)[side] for pair in row] for side in (0, 1) for row in rows]
-        counts = [each.num_targets for each in chain(*sides)]
-        means, balancing = mean_losses(self.model, self.collate(sides), counts)
-        nats = torch.stack([mean * count for mean, count in zip(means, counts, strict=True)])
-        chosen_p, rejected_p = nats.chunk(2)
+        pairs = [[pair.sequences(2) for pair in row] for row in rows]
+        if isinstance(rows[0], Tree):  # both answers follow one copy of the prompt
+            nats, balancing = self._nats([Tree(chain(*row)) for row in pairs])
+            chosen_p, rejected_p = nats.view(-1, 2).unbind(1)
+        else:
+            sides = [[pair[side] for pair in row] for side in (0, 1) for row in pairs]
+            nats, balancing = self._nats(sides)
+            chosen_p, rejected_p = nats.chunk(2)
         return rejected_p - chosen_p, balancing
+
+    def _nats(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
+        """Returns -log p of each sequence's targets, and the balancing loss."""
+        counts = [each.num_targets for each in chain(*rows)]
+        means, balancing = mean_losses(self.model, self.collate(rows), counts)
+        nats = [mean * count for mean, count in zip(means, counts, strict=True)]
+        return torch.stack(nats), balancing
 
 
 class DpoTask(ChatTask):
@@ -73,8 +88,10 @@ class DpoTask(ChatTask):
         count = self.part_of(min(len(self.held_out), SCORE_PAIRS))
         pairs = self.held_out if thorough else self.held_out[:count]
         objective = self.objective(model)
-        with evaluating(model):
-            margins_p = torch.cat([objective.margins([[pair]])[0] for pair in pairs])
+        tree_tokens = 0 if objection_to_trees(model) else nodes_max(model)
+        rows = (Tree([pair]) if len(pair.tokens) <= tree_tokens else [pair] for pair in pairs)
+        with evaluating(model), CpuAttention().applied():
+            margins_p = torch.cat([objective.margins([row])[0] for row in rows])
         accuracy = (1 + margins_p.sign().mean().item()) / 2
         return Score(-logsigmoid(margins_p).mean().item(), math.nan, accuracy, len(pairs))
 

@@ -89,7 +89,8 @@ def _imitate(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", in_
     import torch
     from torch.nn.utils.rnn import pad_sequence
 
-    from p2pdiloco.tasks.rl.logprobs import generated_logprobs, takes_trees
+    from p2pdiloco.learn.shortcuts import objection_to_trees
+    from p2pdiloco.tasks.rl.logprobs import generated_logprobs
 
     shop = Shop()
     chats = tokenizer.apply_chat_template(
@@ -104,7 +105,7 @@ def _imitate(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", in_
     parameters = [each for each in model.parameters() if each.requires_grad]
     optimizer = torch.optim.AdamW(parameters, LEARNING_RATE, betas=(0.8, 0.95), weight_decay=0)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, NUM_STEPS)
-    as_tree = takes_trees(model.eval())
+    as_tree = objection_to_trees(model.eval()) is None
     batches = (torch.split(each, BATCH_SIZE) for each in (tokens_BT, mask_BT))
     for tokens, mask in zip(*batches, strict=True):
         with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):

@@ -36,14 +36,14 @@ _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
 """A GPU that is fast in one of these can compute in those before it."""
 
 
-def choose_fit(spec: RunSpec, start: Start) -> tuple[Fit, str]:
+def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit, str]:
     """Returns how this learner computes, and why. Each earlier end by OOM makes it use less.
     After an overflow, the whole process does without fp16.
 
     The ranks of a group call it together, each with its own device, and get the same fit.
     """
     avoid_fp16(start.avoids_fp16)
-    device = measure_device(spec, start.device, start.threads)
+    device = replace(measure_device(spec, start.device, start.threads), prefix_tokens=prefix_tokens)
     if is_limited := device.traits.shares_host_memory and start.budget_bytes < device.free_bytes:
         device = replace(device, free_bytes=start.budget_bytes)
     wanted = Preferences.model_validate_json(start.preferences)
@@ -89,7 +89,7 @@ def _weakest(own: Device, start: Start) -> Device:
     dist.all_reduce(least, dist.ReduceOp.MIN)
     free_bytes, precision, row = least.tolist()
     traits = TABLE[-row].without_fp16() if start.avoids_fp16 else TABLE[-row]
-    return Device(free_bytes, _PRECISIONS[precision], own.cpu_threads, traits)
+    return replace(own, free_bytes=free_bytes, fastest=_PRECISIONS[precision], traits=traits)
 
 
 def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:

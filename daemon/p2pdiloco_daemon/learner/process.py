@@ -116,25 +116,30 @@ def _as_memory_error() -> Iterator[None]:
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
-    fit, why_fit = choose_fit(spec, start)
+    fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
     model = task.model(fit.precision, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
         raise NotFiniteError("the model overflows fp16")  # before an evaluation reports NaN
     trainer = task.trainer(model, start.node_key, start.device, fit)
-    overhead_s = _warm_up(control, trainer) if spec.inner.batch_steps > 1 else 0.0
+    overhead_s = _warm_up(control, task, trainer)
     local = replace(_prepare(start, spec, task, trainer, why_fit), overhead_s=overhead_s)
     evaluator = TaskEvaluator(control, task, model)
     _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
 
 
-def _warm_up(control: LearnerSocket, trainer: LocalModel) -> float:
-    """Returns the overhead of a pass. These first passes are tiny, so a hang is noticed soon."""
+def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
+    """Tunes the kernels, and returns the overhead of a pass if the batch follows that. These first
+    passes are short, so a hang is noticed soon."""
+    is_divided = task.spec.inner.batch_steps > 1
     if not isinstance(trainer, InnerLoop):
-        return math.inf
+        return math.inf if is_divided else 0.0
     beat = partial(control.post, messages.Alive(Activity.WARMING_UP.name))
     beat()
+    overhead_s = 0.0
     with heartbeats(beat):
-        overhead_s = trainer.measure_overhead_s(time.perf_counter)
+        trainer.tune_kernels(time.process_time)  # other programs must not decide
+        if is_divided:
+            overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
     control.post(messages.Alive(Activity.LOADING.name))
     return overhead_s
 
@@ -148,7 +153,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         own = replace(start, device=devices[rank])
         spec, task = _open(own)
         join_group(rank, len(devices), own.device, store_fd)
-        fit, why_fit = choose_fit(spec, own)
+        fit, why_fit = choose_fit(spec, own, task.prefix_tokens())
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
         return local, Group(trainer, TaskEvaluator(control, task, trainer.model, rank))

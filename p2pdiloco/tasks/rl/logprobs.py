@@ -7,16 +7,19 @@ largest layer, sees only the positions that predict a generated token, some at a
 Shapes: B episodes, T tokens of the longest, M nodes of the tree, N positions, E width.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
+
+from p2pdiloco.learn.prefix_tree import Nodes, attention_mask, merge, nodes_max
 
 HEAD_POSITIONS = 256
 """Logits of so many positions take 150 MB at the largest vocabularies in use."""
@@ -24,13 +27,11 @@ TREE_NODES_MAX = 2048
 """A tree needs a square mask, and attention to all of it."""
 TREE_SHARE_MAX = 0.75
 """A tree with more of the rows' tokens saves too little for that."""
-_ROUNDINGS = 8
-"""The relative difference between a tree and its rows, in epsilons of 16 bits."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Inputs:
-    inputs: dict[str, Tensor]
+    inputs: Mapping[str, object]
     place_BT: Tensor
     """For each token of each episode, its flat position among the inputs."""
 
@@ -46,7 +47,7 @@ def generated_logprobs(
 ) -> Tensor:
     """[B, T] in the engine's convention (rollout/sampling.py), and 0 where `mask_BT` is.
 
-    `shares_prefixes` needs a model for which `takes_trees` holds.
+    `shares_prefixes` needs a model that has no `objection_to_trees`.
     """
     layout = _layout(model, tokens_BT, mask_BT, shares_prefixes)
     is_generated_BT = mask_BT > 0
@@ -64,70 +65,35 @@ def generated_logprobs(
     return torch.zeros_like(mask_BT).masked_scatter(is_generated_BT, logprobs)
 
 
-@torch.no_grad()
-def takes_trees(model: torch.nn.Module, dtype: torch.dtype = torch.float32) -> bool:
-    """Whether the model gives a tree what it gives its rows. One that derives positions from the
-    order of its inputs, or has recurrent layers, does not. `dtype` is that of its products."""
-    device = next(model.parameters()).device
-    tokens_BT = torch.tensor([[1, 2, 3, 4, 5, 6], [1, 2, 3, 4, 7, 8]], device=device)
-    logprobs = partial(generated_logprobs, model, tokens_BT, (tokens_BT > 4).float(), 1.0)
-    rounding = max(1e-5, _ROUNDINGS * torch.finfo(dtype).eps)
-    try:
-        return torch.allclose(logprobs(shares_prefixes=True), logprobs(), rounding, atol=1e-4)
-    except (RuntimeError, ValueError, TypeError, IndexError):
-        return False
-
-
-def _layout(
-    model: torch.nn.Module, tokens_BT: Tensor, mask_BT: Tensor, shares_prefixes: bool
-) -> _Inputs:
-    width = tokens_BT.shape[1]
-    if shares_prefixes and len(tokens_BT) > 1 and width <= min(TREE_NODES_MAX, _window(model)):
-        last_generated_B = (mask_BT * torch.arange(width, device=mask_BT.device)).amax(dim=1)
-        tree = _tree(tokens_BT, last_generated_B.long().tolist())
-        if tree is not None:
-            return tree
+def _layout(model: Any, tokens_BT: Tensor, mask_BT: Tensor, shares_prefixes: bool) -> _Inputs:
+    if shares_prefixes and len(tokens_BT) > 1:
+        indices_T = torch.arange(tokens_BT.shape[1], device=mask_BT.device)
+        last_generated_B = (mask_BT * indices_T).amax(dim=1).long().tolist()
+        rows = zip(tokens_BT.cpu().numpy(), last_generated_B, strict=True)
+        tree = merge([row[:length] for row, length in rows])
+        size_max = min(TREE_NODES_MAX, nodes_max(model), TREE_SHARE_MAX * tokens_BT.numel())
+        if len(tree.tokens) <= size_max:
+            return _as_inputs(model, tree, tokens_BT)
     places = torch.arange(tokens_BT.numel(), device=tokens_BT.device)
     return _Inputs({"input_ids": tokens_BT}, places.view_as(tokens_BT))
 
 
-def _window(model: Any) -> int:
-    """Returns the model's window, beyond which a tree must not reach: its mask replaces the
-    model's."""
-    config = model.config.get_text_config()
-    names = ("sliding_window", "attention_chunk_size", "window_size")
-    return min(getattr(config, name, None) or TREE_NODES_MAX for name in names)
-
-
-def _tree(tokens_BT: Tensor, lengths: list[int]) -> _Inputs | None:
-    """Merges the rows' first `lengths` tokens; None if that does not pay."""
-    nodes: dict[tuple[int, int], int] = {}
-    paths: list[list[int]] = []
-    for row, length in zip(tokens_BT.tolist(), lengths, strict=True):
-        path: list[int] = []
-        paths.append(path)
-        for token in row[:length]:
-            path.append(nodes.setdefault((path[-1] if path else -1, token), len(nodes)))
-    if len(nodes) > min(TREE_NODES_MAX, TREE_SHARE_MAX * tokens_BT.numel()):
-        return None
-    sees_MM = torch.eye(len(nodes), dtype=torch.bool)
-    for (parent, _token), node in nodes.items():
-        if parent >= 0:
-            sees_MM[node] |= sees_MM[parent]
-    place_BT = torch.zeros(tokens_BT.shape, dtype=torch.int64)
-    for place_T, path in zip(place_BT, paths, strict=True):
-        place_T[: len(path)] = torch.tensor(path)
+def _as_inputs(model: Any, tree: Nodes, tokens_BT: Tensor) -> _Inputs:
+    place_BT = np.zeros(tokens_BT.shape, np.int64)
+    for place_T, path in zip(place_BT, tree.paths, strict=True):
+        place_T[: len(path)] = path
+    nodes = torch.from_numpy(np.stack([tree.tokens, tree.positions, tree.ends]))
+    tokens_1M, positions_1M, ends_1M = nodes.to(tokens_BT.device)[:, None]
     inputs = {
-        "input_ids": torch.tensor([[token for _parent, token in nodes]]),
-        "position_ids": sees_MM.sum(dim=1)[None] - 1,
-        "attention_mask": torch.where(sees_MM, 0.0, torch.finfo(torch.float32).min)[None, None],
+        "input_ids": tokens_1M,
+        "position_ids": positions_1M,
+        "attention_mask": attention_mask(model, ends_1M, positions_1M),
     }
-    device = tokens_BT.device
-    return _Inputs({name: each.to(device) for name, each in inputs.items()}, place_BT.to(device))
+    return _Inputs(inputs, torch.from_numpy(place_BT).to(tokens_BT.device))
 
 
 def _logits(
-    model: Any, inputs: dict[str, Tensor], head_input: Callable[[Tensor], Tensor]
+    model: Any, inputs: Mapping[str, object], head_input: Callable[[Tensor], Tensor]
 ) -> Tensor:
     """Logits [N, V] of `head_input(hidden states)`. A hook swaps them in, which keeps whatever the
     architecture does to its logits afterwards (scale, soft cap)."""
@@ -137,7 +103,7 @@ def _logits(
     return logits
 
 
-def _hidden(model: torch.nn.Module, inputs: dict[str, Tensor]) -> Tensor:
+def _hidden(model: torch.nn.Module, inputs: Mapping[str, object]) -> Tensor:
     """Returns the head's input for all flat positions."""
     seen: list[Tensor] = []
 

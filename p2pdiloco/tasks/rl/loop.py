@@ -22,7 +22,6 @@ from p2pdiloco.models.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a relea
 from p2pdiloco.models.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.tasks.rl.logprobs import takes_trees
 from p2pdiloco.tasks.rl.losses import Totals
 from p2pdiloco.tasks.rl.packing import batches, batches_by_prompt, totals_of
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
@@ -60,9 +59,7 @@ class RlLoop(FittedLoop):
         self.model.eval()
         self.shares = shares
         self._is_pretrained = spec.model.checkpoint is not None
-        with self._precision.autocast():
-            dtype = self._precision.dtype
-            self._shares_prefixes = self._is_pretrained and takes_trees(self.model, dtype)
+        self._shares_prefixes = self._is_pretrained and self._can_share_prefixes()
         self._pass_tokens_max, self._length_max = rl_pass_tokens(spec), spec.data.sequence_length
         self._temperature = rl_of(spec).temperature
         self._loss_rules = loss_rules_of(spec)
@@ -92,7 +89,8 @@ class RlLoop(FittedLoop):
             self.shares.record_step(part, None)
             return StepResult(0.0, part.num_tokens)
         totals = totals_of(part.chosen, self._num_tokens_max)
-        gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
+        with self._kernels.applied():
+            gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
         num_tokens = self._end_step(part.num_tokens)
         if num_tokens:
             self.cursor += 1

@@ -11,7 +11,7 @@ from tiny_checkpoint import tiny_model
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.learn.loss import Objective, target_loss
 from p2pdiloco.learn.packing import objection_to_packing, pack
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.fit import Fit
@@ -58,7 +58,8 @@ def step_like_padded(model: Any, *, checkpoints: bool = False) -> tuple[InnerLoo
         each.register_post_accumulate_grad_hook(lambda p, n=name: found.update({n: p.grad.clone()}))
     model.get_input_embeddings().register_forward_pre_hook(lambda _, i: shapes.append(i[0].shape))
     fragments = plan_fragments(parameter_shapes(model), 1, ())
-    loop = InnerLoop(model, OneBatch(), InnerSpec(), fragments, fit=Fit("float32", 6, checkpoints))
+    fit, without_trees = Fit("float32", 6, checkpoints), Objective(model)
+    loop = InnerLoop(model, OneBatch(), InnerSpec(), fragments, fit=fit, objective=without_trees)
     result = loop.step()
     assert result.loss == pytest.approx(expected.item(), rel=1e-5)
     assert result.tokens == sum(each.num_targets for each in EXAMPLES)

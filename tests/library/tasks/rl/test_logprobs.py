@@ -4,8 +4,9 @@ import pytest
 import torch
 from tiny_checkpoint import tiny_model
 
+from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.tasks.rl import logprobs
-from p2pdiloco.tasks.rl.logprobs import generated_logprobs, takes_trees
+from p2pdiloco.tasks.rl.logprobs import generated_logprobs
 from p2pdiloco.tasks.rl.losses import token_logprobs
 
 PROMPT = list(range(10, 22))
@@ -43,8 +44,9 @@ def test_they_are_those_of_a_plain_pass(
     monkeypatch.setattr(logprobs, "HEAD_POSITIONS", head_positions)
     model = tiny_model(model_type, **options).eval()
     plain_BT = token_logprobs(model(input_ids=TOKENS_BT).logits, TOKENS_BT, 0.7) * MASK_BT
+    shares = objection_to_trees(model) is None
     ours_BT = generated_logprobs(
-        model, TOKENS_BT, MASK_BT, 0.7, shares_prefixes=takes_trees(model), checkpoints=checkpoints
+        model, TOKENS_BT, MASK_BT, 0.7, shares_prefixes=shares, checkpoints=checkpoints
     )
     torch.testing.assert_close(ours_BT, plain_BT)
     torch.testing.assert_close(
@@ -54,7 +56,7 @@ def test_they_are_those_of_a_plain_pass(
 
 def test_a_shared_prefix_is_computed_once() -> None:
     model, shapes = tiny_model().eval(), []
-    assert takes_trees(model)
+    assert objection_to_trees(model) is None
     model.get_input_embeddings().register_forward_hook(lambda *call: shapes.append(call[2].shape))
     generated_logprobs(model, TOKENS_BT, MASK_BT, 1.0, shares_prefixes=True)
     assert shapes == [(1, len(PROMPT) + 4, 64)]

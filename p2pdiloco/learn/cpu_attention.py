@@ -1,0 +1,234 @@
+"""Attention for training on a CPU: torch's fused kernel, called only where it has work.
+
+By itself, that kernel computes every pair of a masked row, although a token of a tree or of a
+packed row sees few others. So we call it for blocks of queries, each with the keys that it sees.
+And in 16 bits its backward pass has a high cost for each of its small products, so short blocks
+take that pass in float32. Like the kernel, this keeps no attention weights.
+
+Shapes: B rows, H heads of queries, G heads of keys, S tokens, D values in a head, and in a block
+Q queries and K keys.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakTensorKeyDictionary
+from transformers import PreTrainedModel
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+BLOCK_QUERIES = 64
+"""Smaller blocks leave out more pairs, but gather the same keys more often."""
+
+TIMED_LENGTHS = (64, 256, 1024)
+"""The kernel's products grow with the rows up to the last of these."""
+_TIMED_HEAD_SIZE, _TIMED_REPEATS = 64, 3
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    queries: slice
+    keys_k: Tensor | None = None
+    """The indices of the keys that any of the queries sees. None stands for a whole causal row."""
+    mask_b1qk: Tensor | None = None
+
+    def keys_of(self, values_bgsd: Tensor) -> Tensor:
+        return values_bgsd if self.keys_k is None else values_bgsd.index_select(2, self.keys_k)
+
+
+_CAUSAL_ROW = (_Block(slice(None)),)
+
+
+def is_supported(model: torch.nn.Module) -> bool:
+    """Whether the model's attention is one that `CpuAttention` replaces."""
+    if not (isinstance(model, PreTrainedModel) and model.device.type == "cpu"):
+        return False
+    return bool(model.config.get_text_config()._attn_implementation == "sdpa")
+
+
+class CpuAttention:
+    """Stands in for transformers' `sdpa`, to which it leaves all that it cannot do faster."""
+
+    def __init__(self) -> None:
+        self.widened_pairs_max: float = TIMED_LENGTHS[1] ** 2
+        """The backward pass of a block with up to so many pairs is in float32."""
+        self._blocks = WeakTensorKeyDictionary()
+        """The blocks of each mask that is in use. All layers of a pass get the same masks."""
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Makes this process's models use it within the block."""
+        usual = ALL_ATTENTION_FUNCTIONS["sdpa"]
+
+        def attend(module: torch.nn.Module, *inputs: Any, **options: Any) -> Any:
+            output_bshd = self._attend(module, *inputs, **options)
+            return usual(module, *inputs, **options) if output_bshd is None else (output_bshd, None)
+
+        ALL_ATTENTION_FUNCTIONS["sdpa"] = attend
+        try:
+            yield
+        finally:
+            ALL_ATTENTION_FUNCTIONS["sdpa"] = usual
+
+    def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
+        """Measures up to which length the backward pass is faster in float32 than in `dtype`."""
+
+        def seconds(length: int, widened_pairs_max: float) -> float:
+            values = torch.ones(1, 1, length, _TIMED_HEAD_SIZE, dtype=dtype, requires_grad=True)
+            output = _attention(values, values, values, _CAUSAL_ROW, None, widened_pairs_max)
+            times_s = []
+            for _ in range(_TIMED_REPEATS):
+                started = clock()
+                torch.autograd.grad(output, values, output, retain_graph=True)
+                times_s.append(clock() - started)
+            return min(times_s)
+
+        self.widened_pairs_max = 0
+        for length in TIMED_LENGTHS:
+            if seconds(length, 0) < seconds(length, math.inf):
+                return
+            self.widened_pairs_max = length**2
+        self.widened_pairs_max = math.inf
+
+    def _attend(
+        self,
+        module: torch.nn.Module,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        attention_mask: Tensor | None,
+        dropout: float = 0.0,
+        scaling: float | None = None,
+        is_causal: bool | None = None,
+        **options: object,
+    ) -> Tensor | None:
+        """Returns the output [B, S, H, D], or None to leave this call to transformers."""
+        changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
+        is_square = query.shape[2:] == key.shape[2:] == value.shape[2:]
+        if dropout or changes_scores or not (query.is_cpu and is_square):
+            return None
+        if torch.compiler.is_compiling():
+            return None
+        dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else query.dtype
+        if is_causal is None:
+            is_causal = getattr(module, "is_causal", True)
+        if attention_mask is None:
+            blocks = _CAUSAL_ROW if is_causal and dtype.itemsize == 2 else ()
+        else:
+            blocks = self._blocks_of(attention_mask, query.shape[2])
+        if not blocks:
+            return None
+        query, key, value = (_dense(each.to(dtype)) for each in (query, key, value))
+        return _attention(query, key, value, blocks, scaling, self.widened_pairs_max)
+
+    def _blocks_of(self, mask: Tensor, length: int) -> Sequence[_Block]:
+        if mask.requires_grad or mask.shape[1:] != (1, length, length):
+            return ()
+        if mask not in self._blocks:
+            self._blocks[mask] = _cut(mask)
+        blocks: Sequence[_Block] = self._blocks[mask]
+        return blocks
+
+
+def _cut(mask_b1ss: Tensor) -> list[_Block]:
+    """Cuts a mask, boolean or additive, into blocks of equal size."""
+    length = mask_b1ss.shape[2]
+    size = math.ceil(length / math.ceil(length / BLOCK_QUERIES))
+    blocks = []
+    for first in range(0, length, size):
+        queries = slice(first, first + size)
+        mask_b1qs = mask_b1ss[:, :, queries]
+        if mask_b1qs.dtype == torch.bool:
+            mask_b1qs = torch.where(mask_b1qs, 0.0, -torch.inf)
+        is_seen_s = mask_b1qs.amax((0, 1, 2)) > torch.finfo(mask_b1qs.dtype).min
+        is_seen_s[first] = True  # the kernel needs a key, even for a block of padding
+        keys_k = is_seen_s.nonzero()[:, 0]
+        blocks.append(_Block(queries, keys_k, mask_b1qs.index_select(3, keys_k).float()))
+    return blocks
+
+
+def _dense(values: Tensor) -> Tensor:
+    """The kernel reads a head's values as one run of memory, without checking that they are."""
+    return values if values.stride(-1) == 1 else values.contiguous()
+
+
+def _attention(
+    query_bhsd: Tensor,
+    key_bgsd: Tensor,
+    value_bgsd: Tensor,
+    blocks: Sequence[_Block],
+    scale: float | None,
+    widened_pairs_max: float,
+) -> Tensor:
+    output_bshd: Tensor = _BlockAttention.apply(  # type: ignore[no-untyped-call]
+        query_bhsd, key_bgsd, value_bgsd, blocks, scale, widened_pairs_max
+    )
+    return output_bshd
+
+
+class _BlockAttention(torch.autograd.Function):
+    """Keeps what the fused kernel keeps: its inputs, its output, and the log of each softmax's sum.
+    The backward pass gathers a block's keys again."""
+
+    @staticmethod
+    def forward(
+        context: Any,
+        query_bhsd: Tensor,
+        key_bgsd: Tensor,
+        value_bgsd: Tensor,
+        blocks: Sequence[_Block],
+        scale: float | None,
+        widened_pairs_max: float,
+    ) -> Tensor:
+        outputs, log_sums = [], []
+        for block in blocks:
+            output_bhqd, log_sum_bhq = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
+                query_bhsd[:, :, block.queries],
+                block.keys_of(key_bgsd),
+                block.keys_of(value_bgsd),
+                is_causal=block.keys_k is None,
+                attn_mask=block.mask_b1qk,
+                scale=scale,
+            )
+            outputs.append(output_bhqd.transpose(1, 2))
+            log_sums.append(log_sum_bhq)
+        output_bshd = torch.cat(outputs, 1)
+        context.save_for_backward(query_bhsd, key_bgsd, value_bgsd, output_bshd, *log_sums)
+        context.settings = blocks, scale, widened_pairs_max
+        return output_bshd
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        query_bhsd, key_bgsd, value_bgsd, output_bshd, *log_sums = context.saved_tensors
+        blocks, scale, widened_pairs_max = context.settings
+        kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
+        of_query = torch.empty_like(query_bhsd)
+        sum_type = torch.promote_types(key_bgsd.dtype, torch.float32)
+        of_key = torch.zeros_like(key_bgsd, dtype=sum_type)
+        of_value = torch.zeros_like(value_bgsd, dtype=sum_type)
+        for block, log_sum_bhq in zip(blocks, log_sums, strict=True):
+            query_bhqd = query_bhsd[:, :, block.queries]
+            key_bgkd = block.keys_of(key_bgsd)
+            tensors = [
+                gradients[0][:, block.queries].transpose(1, 2),
+                query_bhqd,
+                key_bgkd,
+                block.keys_of(value_bgsd),
+                output_bshd[:, block.queries].transpose(1, 2),
+            ]
+            if query_bhqd.shape[2] * key_bgkd.shape[2] <= widened_pairs_max:
+                tensors = [each.to(sum_type) for each in tensors]
+            is_causal = block.keys_k is None
+            of_query[:, :, block.queries], *parts = kernel(
+                *tensors, log_sum_bhq, 0.0, is_causal, attn_mask=block.mask_b1qk, scale=scale
+            )
+            for total, part in zip((of_key, of_value), parts, strict=True):
+                if is_causal:
+                    total.add_(part)
+                else:
+                    total.index_add_(2, block.keys_k, part.to(sum_type))
+        return of_query, of_key.to(key_bgsd.dtype), of_value.to(value_bgsd.dtype), None, None, None

@@ -1,0 +1,182 @@
+"""Computes peft's LoRA layers in half as many operations, and leaves their tensors as they are.
+
+Projections that share an input, such as those of queries, keys and values, form a *group*. Its A
+matrices make one product, all its matrices are cast at once, and every sum is part of a product.
+
+Shapes: N tokens, I inputs, O outputs of one projection, R the ranks of a group together.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+Forward = Callable[..., Tensor]
+
+_LAYER_TYPES = ("peft.tuners.lora.layer.Linear", "peft.tuners.lora.bnb.Linear4bit")
+
+
+def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list["Group"]:
+    """Groups the layers that get the same tensor from one parent while `run_pass` runs the model.
+    Names would not tell that: some architectures scale the input of one projection."""
+    inputs: dict[str, list[Tensor]] = {}
+
+    def note(name: str, _layer: object, given: tuple[Tensor, ...]) -> None:
+        inputs.setdefault(name, []).append(given[0])
+
+    head = model.get_output_embeddings()
+    with ExitStack() as hooks:
+        for name, layer in model.named_modules():
+            if layer is not head and _is_fusable(layer):
+                hooks.enter_context(layer.register_forward_pre_hook(partial(note, name)))
+        run_pass()
+    sharing: dict[tuple[str, int], list[torch.nn.Module]] = {}
+    for name, (given, *later) in inputs.items():
+        if not later:
+            parent = name.rpartition(".")[0]
+            sharing.setdefault((parent, id(given)), []).append(model.get_submodule(name))
+    return [Group(layers) for layers in sharing.values()]
+
+
+def _is_fusable(layer: Any) -> bool:
+    """Whether it is plain LoRA. Dropout gives each layer another input."""
+    if f"{type(layer).__module__}.{type(layer).__name__}" not in _LAYER_TYPES:
+        return False
+    (adapter,) = layer.active_adapters
+    return isinstance(layer.lora_dropout[adapter], torch.nn.Identity) and not layer.lora_variant
+
+
+class Group:
+    """The first of its layers that is called computes the outputs of all."""
+
+    def __init__(self, layers: Sequence[Any]) -> None:
+        self._layers = layers
+        (self._adapter,) = layers[0].active_adapters
+        self._input: Tensor | None = None
+        self._waiting: dict[int, Tensor] = {}
+        """The outputs for `_input` that have not been asked for yet."""
+
+    def forwards(self) -> dict[torch.nn.Module, Forward]:
+        """Returns the function that replaces each layer's `forward`."""
+        return {layer: partial(self._forward, n) for n, layer in enumerate(self._layers)}
+
+    def _forward(self, index: int, given: Tensor) -> Tensor:
+        if given is not self._input or index not in self._waiting:
+            self._waiting = dict(enumerate(self._outputs(given)))
+        output = self._waiting.pop(index)
+        self._input = given if self._waiting else None
+        return output
+
+    def _outputs(self, given: Tensor) -> list[Tensor]:
+        # The matrices are looked up each time, since DPO's reference exchanges them.
+        matrices = [layer.lora_A[self._adapter].weight for layer in self._layers]
+        matrices += [layer.lora_B[self._adapter].weight for layer in self._layers]
+        kind = given.device.type
+        is_autocast = torch.is_autocast_enabled(kind)
+        dtype = torch.get_autocast_dtype(kind) if is_autocast else matrices[0].dtype
+        projections = [_Projection.of(layer, self._adapter, dtype) for layer in self._layers]
+        input_ni = given.reshape(-1, given.shape[-1]).to(dtype)
+        products = _Products.apply(input_ni, projections, *matrices)  # type: ignore[no-untyped-call]
+        outputs = []
+        for layer, projection, product_no in zip(self._layers, projections, products, strict=True):
+            output = product_no.view(*given.shape[:-1], product_no.shape[1])
+            if projection.weight_oi is None:
+                of_base = layer.base_layer(given)
+                output = (of_base + output).to(of_base.dtype)
+            outputs.append(output)
+        return outputs
+
+
+@dataclass(frozen=True, slots=True)
+class _Projection:
+    scale: float
+    weight_oi: Tensor | None = None
+    """The frozen matrix; None if the base layer makes its own product, as one in 4 bits does."""
+    bias_o: Tensor | None = None
+
+    @staticmethod
+    def of(layer: Any, adapter: str, dtype: torch.dtype) -> "_Projection":
+        base, scale = layer.base_layer, layer.scaling[adapter]
+        is_plain = type(base) is torch.nn.Linear and "forward" not in vars(base)
+        if is_plain and base.weight.dtype == dtype:
+            return _Projection(scale, base.weight, base.bias)
+        return _Projection(scale)
+
+
+class _Products(torch.autograd.Function):
+    """x W' + b + scale x A' B' for each projection. `matrices` are all A, then all B."""
+
+    @staticmethod
+    def forward(
+        context: Any, input_ni: Tensor, projections: Sequence[_Projection], *matrices: Tensor
+    ) -> tuple[Tensor, ...]:
+        joined = _join(matrices, input_ni.dtype)
+        a_ri, all_b = _split(joined, matrices)
+        low_rn = a_ri @ input_ni.T
+        lows = low_rn.split_with_sizes([b.shape[1] for b in all_b])
+        outputs = []
+        for projection, b, low in zip(projections, all_b, lows, strict=True):
+            output_no = _scaled_product(low.T, b.T, projection.scale)
+            if projection.weight_oi is not None:
+                output_no.addmm_(input_ni, projection.weight_oi.T)
+            if projection.bias_o is not None:
+                output_no.add_(projection.bias_o)
+            outputs.append(output_no)
+        # The memory plan has room for what autograd keeps: autocast's copies, but no others.
+        kept_joined = joined if joined.dtype != matrices[0].dtype else None
+        kept_input = input_ni if matrices[0].requires_grad else None
+        context.save_for_backward(kept_input, kept_joined, low_rn, *matrices)
+        context.projections = projections
+        return tuple(outputs)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        input_ni, joined, low_rn, *matrices = context.saved_tensors
+        joined = _join(matrices, low_rn.dtype) if joined is None else joined
+        a_ri, all_b = _split(joined, matrices)
+        of_joined = torch.empty_like(joined)
+        of_a_ri, of_all_b = _split(of_joined, matrices)
+        lows = low_rn.split_with_sizes([b.shape[1] for b in all_b])
+        of_lows = []
+        for n, projection in enumerate(context.projections):
+            of_all_b[n].addmm_(gradients[n].T, lows[n].T, beta=0, alpha=projection.scale)
+            of_lows.append(_scaled_product(gradients[n], all_b[n], projection.scale))
+        of_low_nr = torch.cat(of_lows, 1) if len(of_lows) > 1 else of_lows[0]
+        if input_ni is not None:
+            of_a_ri.addmm_(of_low_nr.T, input_ni, beta=0)
+        of_input_ni = None
+        if context.needs_input_grad[0]:
+            of_input_ni = of_low_nr @ a_ri
+            for projection, gradient_no in zip(context.projections, gradients, strict=True):
+                if projection.weight_oi is not None:
+                    of_input_ni.addmm_(gradient_no, projection.weight_oi)
+        of_matrices = _views(of_joined.to(matrices[0].dtype), matrices)
+        wanted = zip(of_matrices, context.needs_input_grad[2:], strict=True)
+        return of_input_ni, None, *(each if is_wanted else None for each, is_wanted in wanted)
+
+
+def _scaled_product(left: Tensor, right: Tensor, scale: float) -> Tensor:
+    """Takes one operation. With a `beta` of 0, `addmm` ignores the values that it adds to."""
+    return left.new_empty(len(left), right.shape[1]).addmm_(left, right, beta=0, alpha=scale)
+
+
+def _join(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    return torch.cat([each.flatten() for each in matrices]).to(dtype)
+
+
+def _views(joined: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
+    """Returns the parts of a joined vector in the shapes of the matrices."""
+    parts = joined.split_with_sizes([each.numel() for each in matrices])
+    return [part.view_as(each) for part, each in zip(parts, matrices, strict=True)]
+
+
+def _split(joined: Tensor, matrices: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
+    """Returns views of a joined vector: all A as one matrix, and each B."""
+    half = len(matrices) // 2
+    size = sum(each.numel() for each in matrices[:half])
+    return joined[:size].view(-1, matrices[0].shape[1]), _views(joined[size:], matrices[half:])

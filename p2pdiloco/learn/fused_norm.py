@@ -1,0 +1,89 @@
+"""Computes frozen RMS normalization in fewer operations, and keeps only its input.
+
+Each architecture has its own class for it, so a layer is recognized by what it computes. torch's
+`rms_norm` is fused on CUDA alone.
+
+Shapes: H values that are normalized together.
+"""
+
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pdiloco.learn.fused_lora import Forward
+
+_OFFSETS = (0, 1)
+"""Llama multiplies by the weight, and Gemma by 1 + weight."""
+_ROUNDINGS = 8
+"""The two forms differ by less than so many epsilons of their type."""
+
+
+def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
+    """Returns the function that replaces the `forward` of each such layer."""
+    offsets: dict[type, int | None] = {}
+    forwards: dict[torch.nn.Module, Forward] = {}
+    for layer in filter(_is_frozen_norm, model.modules()):
+        if type(layer) not in offsets:
+            offsets[type(layer)] = _offset_of(layer)
+        if (offset := offsets[type(layer)]) is not None:
+            forwards[layer] = partial(_forward, layer, offset)
+    return forwards
+
+
+def _is_frozen_norm(layer: torch.nn.Module) -> bool:
+    weight = getattr(layer, "weight", None)
+    is_frozen = isinstance(weight, Tensor) and weight.ndim == 1 and not weight.requires_grad
+    return is_frozen and type(layer).__name__.endswith("RMSNorm") and bool(_epsilon(layer))
+
+
+def _epsilon(layer: torch.nn.Module) -> float | None:
+    return getattr(layer, "variance_epsilon", None) or getattr(layer, "eps", None)
+
+
+@torch.no_grad()
+def _offset_of(layer: Any) -> int | None:
+    """Returns the offset with which our form equals the layer's, if there is one."""
+    values_h = torch.linspace(-1, 3, len(layer.weight)).to(layer.weight)[None, None]
+    try:
+        expected = layer(values_h)
+    except (TypeError, RuntimeError):  # it takes a gate, or values in another shape
+        return None
+    tolerance = _ROUNDINGS * torch.finfo(values_h.dtype).eps
+    for offset in _OFFSETS if isinstance(expected, Tensor) else ():
+        found = _forward(layer, offset, values_h)
+        if found.dtype == expected.dtype and found.allclose(expected, tolerance):
+            return offset
+    return None
+
+
+def _forward(layer: Any, offset: int, values_h: Tensor, *others: Any, **options: Any) -> Tensor:
+    output_h: Tensor
+    if others or options or values_h.dtype != layer.weight.dtype:
+        output_h = type(layer).forward(layer, values_h, *others, **options)
+    else:
+        gain_h = layer.weight.float() + offset if offset else layer.weight
+        output_h = _Norm.apply(values_h, gain_h, _epsilon(layer))  # type: ignore[no-untyped-call]
+    return output_h
+
+
+class _Norm(torch.autograd.Function):
+    """gain x / sqrt(mean(x^2) + epsilon), computed in float32 and returned in the type of x."""
+
+    @staticmethod
+    def forward(context: Any, values_h: Tensor, gain_h: Tensor, epsilon: float) -> Tensor:
+        length = torch.linalg.vector_norm(values_h, dim=-1, keepdim=True, dtype=torch.float32)
+        mean_square = torch.full_like(length, epsilon)
+        factor = mean_square.addcmul_(length, length, value=1 / len(gain_h)).rsqrt_()
+        context.save_for_backward(values_h, gain_h, factor)
+        return torch.mul(values_h * factor, gain_h, out=torch.empty_like(values_h))
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        values_h, gain_h, factor = context.saved_tensors
+        unit_h = values_h * factor
+        of_unit_h = gradients[0] * gain_h
+        along = (of_unit_h * unit_h).mean(-1, keepdim=True)
+        across_h = torch.addcmul(of_unit_h, unit_h, along, value=-1, out=unit_h)
+        return torch.mul(across_h, factor, out=torch.empty_like(values_h)), None, None

@@ -1,0 +1,78 @@
+"""Computes rotary position embeddings in three operations each way, where transformers takes 13.
+
+Each architecture's module has its own function for them, which is recognized by what it computes.
+
+Shapes: B rows, H heads, S tokens, D values in a head.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+FUNCTION_NAME = "apply_rotary_pos_emb"
+
+Rotation = Callable[..., tuple[Tensor, Tensor]]
+
+
+def rotations(model: torch.nn.Module) -> dict[ModuleType, Rotation]:
+    """Returns the function that replaces `FUNCTION_NAME` in each of the model's Python modules."""
+    sources = {sys.modules[type(layer).__module__] for layer in model.modules()}
+    usual = {source: getattr(source, FUNCTION_NAME, None) for source in sources}
+    return {
+        source: partial(_rotate, function)
+        for source, function in usual.items()
+        if function and _rotates_halves(function)
+    }
+
+
+def _rotates_halves(function: Rotation) -> bool:
+    """Whether it pairs each value with the one half a head away. Others pair neighbours."""
+    generator = torch.Generator().manual_seed(0)
+    query, key = torch.randn(2, 2, 3, 5, 8, generator=generator)
+    cos, sin = torch.randn(2, 2, 5, 8, generator=generator)
+    try:
+        expected = torch.stack(function(query, key, cos, sin))
+    except (TypeError, RuntimeError, ValueError):
+        return False
+    found = torch.stack(_rotate(function, query, key, cos, sin))
+    return found.shape == expected.shape and found.allclose(expected, atol=1e-5)
+
+
+def _rotate(usual: Rotation, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor]:
+    is_plain = len(inputs) == 4 and not options
+    # Some models rotate only a part of each head, and some types are rounded in their own way.
+    if not is_plain or len({(each.shape[-1], each.dtype) for each in inputs}) > 1:
+        return usual(*inputs, **options)
+    query_bhsd, key_bhsd, cos_bsd, sin_bsd = inputs
+    angles = cos_bsd.unsqueeze(1), sin_bsd.unsqueeze(1)
+    return _Rotation.apply(query_bhsd, *angles), _Rotation.apply(key_bhsd, *angles)  # type: ignore[no-untyped-call]
+
+
+class _Rotation(torch.autograd.Function):
+    """Turns (x1, x2) into (x1 cos1 - x2 sin1, x2 cos2 + x1 sin2), for the two halves of a head."""
+
+    @staticmethod
+    def forward(context: Any, values: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+        context.save_for_backward(cos, sin)
+        first_sin, second_sin = sin.chunk(2, -1)
+        return _mixed(values, cos, first_sin, second_sin, sign=1)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        cos, sin = context.saved_tensors
+        first_sin, second_sin = sin.chunk(2, -1)
+        return _mixed(gradients[0], cos, second_sin, first_sin, sign=-1), None, None
+
+
+def _mixed(values: Tensor, cos: Tensor, to_first: Tensor, to_second: Tensor, sign: int) -> Tensor:
+    first, second = values.chunk(2, -1)
+    result = values * cos
+    new_first, new_second = result.chunk(2, -1)
+    new_first.addcmul_(second, to_first, value=-sign)
+    new_second.addcmul_(first, to_second, value=sign)
+    return result

@@ -1,0 +1,111 @@
+"""Merges sequences into a prefix tree, so that a model computes their common beginnings once.
+
+A tree is one row of a batch. Each of its *nodes* is a token at the position that it has in its
+sequences, and attends to its ancestors only. So it gets the values that it would get in each of
+them, and the sum of their gradients. Sequences that have nothing in common lie side by side.
+
+Shapes: B rows, S nodes.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+
+Integers = npt.NDArray[np.int64]
+
+_FULL, _SLIDING = "full_attention", "sliding_attention"
+_WINDOW_KEYS = ("sliding_window", "attention_chunk_size", "window_size")
+
+NODES_MAX = 8192
+"""The mask of such a tree takes 270 MB in float32."""
+
+
+class Tree(list[Example]):
+    """A row whose examples are merged, where a plain row has them one after the other."""
+
+
+@dataclass(frozen=True, slots=True)
+class Nodes:
+    """The nodes of a tree in depth-first order, so that a node's descendants follow it."""
+
+    tokens: Integers
+    positions: Integers
+    ends: Integers
+    """The index after each node's last descendant."""
+    counts: Integers
+    """The number of sequences that each node is part of."""
+    paths: list[Integers]
+    """The nodes of each sequence, in the order in which the sequences were given."""
+
+
+def common_length(one: Integers, other: Integers) -> int:
+    """Returns the number of tokens with which both sequences begin."""
+    length = min(len(one), len(other))
+    differing = np.flatnonzero(one[:length] != other[:length])
+    return int(differing[0]) if len(differing) else length
+
+
+def by_prefix(sequences: Sequence[Integers]) -> list[int]:
+    """Returns their indices in an order in which those with a common prefix are neighbours."""
+    return sorted(range(len(sequences)), key=lambda index: sequences[index].tobytes())
+
+
+def merge(sequences: Sequence[Integers]) -> Nodes:
+    """Returns the smallest tree that has each of the sequences as a path from a root."""
+    tokens, positions, ends, counts = np.zeros((4, sum(map(len, sequences))), np.int64)
+    paths = [np.zeros(0, np.int64)] * len(sequences)
+    path = paths[0]
+    size = 0
+    for index in by_prefix(sequences):
+        sequence = sequences[index]
+        num_shared = common_length(tokens[path], sequence)
+        added = size + np.arange(len(sequence) - num_shared)
+        size += len(added)
+        path = paths[index] = np.concatenate([path[:num_shared], added])
+        tokens[path] = sequence
+        positions[path] = np.arange(len(path))
+        ends[path] = size
+        counts[path] += 1
+    return Nodes(tokens[:size], positions[:size], ends[:size], counts[:size], paths)
+
+
+def attention_mask(
+    model: PreTrainedModel, ends_bs: Tensor, positions_bs: Tensor
+) -> Tensor | dict[str, Tensor]:
+    """Returns the additive mask [B, 1, S, S] of trees, as the model takes it in place of its own.
+    A model with sliding windows in some layers takes one for each type of layer."""
+    kind = ends_bs.device.type
+    dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else model.dtype
+
+    def additive(sees_bss: Tensor) -> Tensor:
+        mask_bss = torch.full_like(sees_bss, torch.finfo(dtype).min, dtype=dtype)
+        return mask_bss.masked_fill_(sees_bss, 0.0)[:, None]
+
+    index_s = torch.arange(ends_bs.shape[1], device=ends_bs.device)
+    is_ancestor_bss = (index_s <= index_s[:, None]) & (index_s[:, None] < ends_bs[:, None])
+    if not _has_sliding_layers(model):
+        return additive(is_ancestor_bss)
+    window = model.config.get_text_config().sliding_window
+    is_near_bss = positions_bs[:, None] > positions_bs[..., None] - window
+    return {_FULL: additive(is_ancestor_bss), _SLIDING: additive(is_ancestor_bss & is_near_bss)}
+
+
+def nodes_max(model: PreTrainedModel) -> int:
+    """Returns the size of the model's largest tree. It lies within any window that the mask of a
+    tree does not reproduce, and within the tables of positions."""
+    config = model.config.get_text_config()
+    windows = () if _has_sliding_layers(model) else _WINDOW_KEYS
+    limits = (getattr(config, key, None) for key in (*windows, "max_position_embeddings"))
+    return min([NODES_MAX, *(limit for limit in limits if isinstance(limit, int) and limit > 0)])
+
+
+def _has_sliding_layers(model: PreTrainedModel) -> bool:
+    layer_types = set(getattr(model.config.get_text_config(), "layer_types", None) or ())
+    return layer_types - {_FULL} == {_SLIDING}

@@ -1,0 +1,207 @@
+"""The shortcuts of a language model's passes, and the probes that show them to be exact.
+
+A probe compares a short pass with transformers' own, in its logits and its gradients. A model that
+fails it takes the plain path. All ranks of a sharded model must make a probe together.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from types import ModuleType
+from weakref import WeakKeyDictionary, WeakSet
+
+import numpy as np
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from p2pdiloco.data.records import Example
+from p2pdiloco.errors import one_line
+from p2pdiloco.learn import cpu_attention
+from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.learn.fused_lora import Forward, find_groups
+from p2pdiloco.learn.fused_norm import norm_forwards
+from p2pdiloco.learn.fused_rotation import FUNCTION_NAME, Rotation, rotations
+from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward
+from p2pdiloco.learn.prefix_tree import Tree
+from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.fragment_tensors import is_sharded
+from p2pdiloco.models.probes import is_recurrent, num_embeddings
+from p2pdiloco.patching import patched
+
+_PREFIX_TOKENS, _BRANCH_TOKENS = 3, 3
+_COMPARED_MATRICES = 16
+"""The gradients of an adapter's first matrices depend on all later layers."""
+_SINGLE_ROUNDING, _HALF_ROUNDING = 1e-3, 0.25
+"""The relative distance within which rounding keeps two gradients, in float32 and in 16 bits."""
+_TRIAL_ERRORS = (MemoryError, RuntimeError, TypeError, ValueError, IndexError, AttributeError)
+
+_TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictionary()
+_COMPILED: WeakSet[torch.nn.Module] = WeakSet()
+
+
+def leave_to_compiler(model: torch.nn.Module) -> None:
+    """Keeps `Kernels` away from a model whose layers are compiled, and so fused already."""
+    _COMPILED.add(model)
+
+
+class Kernels:
+    """Faster forms of attention and of an adapted model's layers. They replace the model's own only
+    within `applied`, so its exports, copies and samples know nothing of them."""
+
+    def __init__(self, model: PreTrainedModel) -> None:
+        """Probes the model, under the autocast of its passes."""
+        self._model = model
+        self._attention = cpu_attention.CpuAttention()
+        self._forwards: dict[torch.nn.Module, Forward] = {}
+        self._rotations: dict[ModuleType, Rotation] = {}
+        self.objection: str | None = None
+        """Why the model's own layers are used."""
+        is_adapted = bool(_adapter_matrices(model))
+        if is_adapted or cpu_attention.is_supported(model):
+            self.objection = _objection(lambda: self._probe(is_adapted))
+
+    @property
+    def skips_masked_pairs(self) -> bool:
+        """Whether attention costs only what a mask lets through."""
+        return self._are_used and cpu_attention.is_supported(self._model)
+
+    @property
+    def _are_used(self) -> bool:
+        return self.objection is None and self._model not in _COMPILED
+
+    def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
+        """Measures which form of attention is the fastest for products in `dtype`."""
+        if self.skips_masked_pairs and dtype != torch.float32:
+            self._attention.tune(dtype, clock)
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """The block must hold the backward pass too, in which checkpointed layers run again."""
+        with ExitStack() as undo:
+            if self._are_used:
+                undo.enter_context(self._attention.applied())
+                for source, rotation in self._rotations.items():
+                    undo.enter_context(patched(source, FUNCTION_NAME, rotation))
+                undo.enter_context(_with_forwards(self._forwards))
+            yield
+
+    def _probe(self, is_adapted: bool) -> str | None:
+        model, plain = self._model, list[_Trial]()
+        _, example = _branches(model)
+        matrices = _adapter_matrices(model)[:_COMPARED_MATRICES]
+        groups = find_groups(model, lambda: plain.append(_Trial.of(model, [example], matrices)))
+        if is_adapted:
+            self._rotations = rotations(model)
+            self._forwards = norm_forwards(model)
+            for group in groups:
+                self._forwards |= group.forwards()
+        with self.applied():
+            fused = _Trial.of(model, [example], matrices)
+        return None if fused.equals(plain[0], model) else "a trial gave other gradients"
+
+
+@contextmanager
+def _with_forwards(forwards: Mapping[torch.nn.Module, Forward]) -> Iterator[None]:
+    """Replaces the layers' `forward` for the block. Kernels from the hub, which a user's own model
+    may have, are set and removed in the same place at any time, and take precedence."""
+    for layer, replacement in forwards.items():
+        vars(layer).setdefault("forward", replacement)
+    try:
+        yield
+    finally:
+        for layer, replacement in forwards.items():
+            if vars(layer).get("forward") is replacement:
+                del layer.forward
+
+
+def objection_to_trees(model: PreTrainedModel) -> str | None:
+    """Returns why the model cannot take prefix trees, if that is so. The first call probes it."""
+    if model not in _TREE_OBJECTIONS:
+        _TREE_OBJECTIONS[model] = _objection(lambda: _probe_trees(model))
+    return _TREE_OBJECTIONS[model]
+
+
+def _probe_trees(model: PreTrainedModel) -> str | None:
+    """A branch must have no gradient with respect to the one before it, in any precision."""
+    if is_recurrent(model):  # its trial would take the memory of whole chunks
+        return SEES_OTHERS
+    other, example = _branches(model)
+    plain = _Trial.of(model, [example], ())
+    with cpu_attention.CpuAttention().applied():
+        merged = _Trial.of(model, Tree([other, example]), ())
+    (of_nodes,) = merged.gradients
+    sizes = [_PREFIX_TOKENS, _BRANCH_TOKENS, _BRANCH_TOKENS]
+    of_prefix, of_other, of_own = of_nodes[: sum(sizes)].split_with_sizes(sizes)
+    if of_other.count_nonzero():
+        return SEES_OTHERS
+    of_path = torch.cat([of_prefix, of_own])
+    expected = _Trial(plain.logits, [plain.gradients[0][: len(of_path)]])
+    is_exact = _Trial(merged.logits, [of_path]).equals(expected, model)
+    return None if is_exact else "a trial gave other gradients"
+
+
+def _objection(probe: Callable[[], str | None]) -> str | None:
+    try:
+        return probe()
+    except _TRIAL_ERRORS as error:
+        return f"a trial failed ({one_line(error)})"
+
+
+def _adapter_matrices(model: PreTrainedModel) -> list[Tensor]:
+    """The trained matrices of an adapter. FSDP2 gathers those of a sharded one in its own hooks."""
+    adapter = [each for name, each in model.named_parameters() if ".lora_" in name]
+    return [each for each in adapter if each.requires_grad and not is_sharded(each)]
+
+
+def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
+    """Returns two examples with a common prefix. The second comes last in their tree, and only its
+    own tokens predict targets."""
+    size, length = num_embeddings(model), _PREFIX_TOKENS + _BRANCH_TOKENS + 1
+    tokens = np.linspace(size // 8, size // 2, length).astype(np.int64)
+    changed = np.concatenate([tokens[:_PREFIX_TOKENS], tokens[_PREFIX_TOKENS:] + 1])
+    first, second = sorted([tokens, changed], key=np.ndarray.tobytes)
+    is_target = np.arange(length) > _PREFIX_TOKENS
+    return Example(first, np.zeros_like(is_target)), Example(second, is_target)
+
+
+@dataclass(frozen=True, slots=True)
+class _Trial:
+    logits: Tensor
+    """Those that predict a target."""
+    gradients: list[Tensor]
+    """Of the loss, with respect to each input's embedding, and then to the given matrices."""
+
+    @staticmethod
+    def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> "_Trial":
+        nudges: list[Tensor] = []
+
+        def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
+            nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
+            return embedded_bsh + nudges[-1]
+
+        batch = collate(model, [row])
+        assert batch.wanted_n is not None
+        with (
+            eval_mode(model),
+            torch.enable_grad(),  # type: ignore[no-untyped-call]
+            torch.compiler.set_stance("force_eager"),
+            model.get_input_embeddings().register_forward_hook(nudge),
+        ):
+            logits_nv = forward(model, batch)[0][0].index_select(0, batch.wanted_n).float()
+            loss = torch.nn.functional.cross_entropy(logits_nv, batch.targets_n)
+            with torch.autocast(model.device.type, enabled=False):
+                of_inputs, *of_matrices = torch.autograd.grad(
+                    loss, [nudges[0], *matrices], materialize_grads=True
+                )
+        joined = [torch.cat([each.flatten() for each in of_matrices])] if matrices else []
+        return _Trial(logits_nv.detach(), [of_inputs[0].float(), *joined])
+
+    def equals(self, expected: "_Trial", model: PreTrainedModel) -> bool:
+        is_single = model.dtype == torch.float32 and not traits_of(model.device).has_tf32
+        is_single = is_single and not torch.is_autocast_enabled(model.device.type)
+        rounding = _SINGLE_ROUNDING if is_single else _HALF_ROUNDING
+        pairs = zip(
+            (self.logits, *self.gradients), (expected.logits, *expected.gradients), strict=True
+        )
+        return all(torch.dist(one, other) <= rounding * other.norm() for one, other in pairs)

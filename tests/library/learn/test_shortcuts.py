@@ -1,0 +1,212 @@
+"""Prefix trees, fused layers and our attention give the loss and the gradients of transformers."""
+
+import copy
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from exact_steps import (
+    adapted,
+    chats,
+    loop_of,
+    recorded_gradients,
+    require_exact_step,
+    transformers_loss,
+)
+from tiny_checkpoint import tiny_model
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+from transformers.models.llama import modeling_llama
+
+from benchmarks.harness.families import FAMILIES
+from p2pdiloco.data.records import Example
+from p2pdiloco.learn import fused_rotation
+from p2pdiloco.learn.compiled import CompiledLayers
+from p2pdiloco.learn.exact_match import loss_and_matches
+from p2pdiloco.learn.expert_load import ExpertCounter
+from p2pdiloco.learn.fused_lora import find_groups
+from p2pdiloco.learn.loss import Objective
+from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.fit import Fit, TokenBudget
+from p2pdiloco.models.presets import trained_parameters
+
+EXHAUSTIVE = pytest.mark.exhaustive
+EXAMPLES = chats(130, [12, 30, 5, 20])
+"""Their prefix is longer than the families' sliding windows."""
+TREE = (1, 130 + 11 + 29 + 4 + 19)
+SHORT = chats(20, [12, 30, 5, 20])
+
+
+def step(model: Any, fit: Fit, examples: list[Example] = EXAMPLES) -> tuple[list, set[str]]:
+    expected = transformers_loss(model, examples)
+    loop = loop_of(model, examples, fit)
+    return require_exact_step(loop, expected), loop.remarks
+
+
+@pytest.mark.parametrize("checkpoints", [pytest.param(False, marks=EXHAUSTIVE), True])
+@pytest.mark.parametrize("kind", FAMILIES)
+def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(
+    kind: str, checkpoints: bool
+) -> None:
+    shapes, remarks = step(adapted(FAMILIES[kind].model()), Fit("float32", 4, checkpoints))
+    if FAMILIES[kind].packs:
+        assert (shapes, remarks) == ([TREE], set())
+    else:
+        (remark,) = remarks
+        assert shapes == [(4, 159)] and "prefix is computed for each example" in remark
+
+
+@pytest.mark.parametrize("checkpoints", [False, pytest.param(True, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=() if kind == "llama" else EXHAUSTIVE) for kind in FAMILIES]
+)
+def test_each_family_is_exact_in_4_bits(kind: str, checkpoints: bool, tmp_path: Path) -> None:
+    FAMILIES[kind].model().save_pretrained(tmp_path)
+    model = adapted(load_checkpoint(str(tmp_path), "4bit").train())
+    shapes, remarks = step(model, Fit("4bit", 4, checkpoints))
+    assert (shapes == [TREE]) == FAMILIES[kind].packs
+    assert not any("fused" in remark for remark in remarks)
+
+
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+@pytest.mark.parametrize("base_type", [torch.bfloat16, torch.float32])
+def test_bf16_rounds_no_worse_than_in_transformers(kind: str, base_type: torch.dtype) -> None:
+    def gradient(of: Any) -> torch.Tensor:
+        trained = [each for each in of.parameters() if each.requires_grad]
+        with torch.autocast("cpu", torch.bfloat16, enabled=of is model):
+            loss = transformers_loss(of, SHORT)
+        return torch.cat([each.flatten() for each in torch.autograd.grad(loss, trained)])
+
+    model = adapted(FAMILIES[kind].model().to(base_type))
+    exact, theirs = gradient(copy.deepcopy(model).float()), gradient(model)
+    loop, found = loop_of(model, SHORT, Fit("bf16", 4)), recorded_gradients(model)
+    loop.step()
+    ours = torch.cat([found[name].flatten() for name in trained_parameters(model)])
+    assert torch.dist(ours, exact) <= 1.25 * torch.dist(theirs, exact) and not loop.remarks
+
+
+@pytest.mark.parametrize(
+    "options", [{"freeze_a": True}, {"targets": ("q_proj", "down_proj", "lm_head")}], ids=str
+)
+def test_other_adapters_are_exact(options: dict[str, Any]) -> None:
+    model = adapted(tiny_model(attention_bias=True), **options)
+    assert step(model, Fit("float32", 4), SHORT) == ([(1, 83)], set())
+
+
+@pytest.mark.parametrize("is_adapted", [False, True])
+def test_a_whole_model_and_conv1d_layers_are_exact(is_adapted: bool) -> None:
+    model = tiny_model("gpt2", resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0, n_positions=128)
+    assert step(adapted(model) if is_adapted else model, Fit("float32", 4), SHORT)[0] == [(1, 83)]
+
+
+def test_equal_examples_and_one_that_begins_another_are_exact() -> None:
+    whole = SHORT[1]
+    start = Example(whole.tokens[:-4], whole.is_target[:-4])
+    shapes, _ = step(adapted(tiny_model()), Fit("float32", 4), [whole, start, whole])
+    assert shapes == [(1, len(whole.tokens) - 1)]
+
+
+def test_trees_that_a_budget_cuts_are_exact() -> None:
+    shapes, _ = step(adapted(tiny_model()), Fit("float32", 1, budget=TokenBudget(64, 50)), SHORT)
+    assert len(shapes) == 2 and all(rows * width <= 64 for rows, width in shapes)
+
+
+def test_a_tree_stays_within_a_window_that_its_mask_lacks() -> None:
+    model = adapted(tiny_model("mistral", sliding_window=30))
+    assert step(model, Fit("float32", 4), SHORT)[0] == [(4, 49)]
+
+
+def test_an_objective_of_an_extension_gets_no_trees() -> None:
+    model = adapted(tiny_model())
+    loop = loop_of(model, SHORT, Fit("float32", 4), objective=Objective(model))
+    assert require_exact_step(loop, transformers_loss(model, SHORT)) == [(4, 49)]
+
+
+def test_routers_count_a_shared_token_for_each_example() -> None:
+    model = FAMILIES["qwen3_moe"].model()
+    counter = ExpertCounter(model)
+    transformers_loss(model, SHORT)
+    padded = counter.take()
+    loop_of(model, SHORT, Fit("float32", 4)).step()
+    assert counter.take() == padded != {}
+
+
+@pytest.mark.parametrize("pass_tokens", [50, 64, 1024])
+def test_an_evaluation_shares_the_prefix_too(pass_tokens: int) -> None:
+    model, widths = tiny_model().eval(), []
+    expected = transformers_loss(model, SHORT).item() * sum(each.num_targets for each in SHORT)
+    loss_and_matches(model, SHORT[:1], pass_tokens)  # makes the probes
+    model.get_input_embeddings().register_forward_hook(lambda *c: widths.append(c[2].shape[1]))
+    assert loss_and_matches(model, SHORT, pass_tokens)[0] == pytest.approx(expected)
+    assert max(widths) <= pass_tokens and len(widths) < len(SHORT)
+
+
+def test_projections_that_share_an_input_are_grouped() -> None:
+    model = adapted(tiny_model(num_hidden_layers=1))
+    names = {layer: name.rpartition(".")[2] for name, layer in model.named_modules()}
+    groups = find_groups(model, lambda: transformers_loss(model, SHORT))
+    assert [[names[layer][0] for layer in group.forwards()] for group in groups] == [
+        ["q", "k", "v"],
+        ["o"],
+        ["g", "u"],
+        ["d"],
+    ]
+
+
+def test_layers_with_dropout_are_left_to_peft() -> None:
+    model = adapted(tiny_model(), dropout=0.1)
+    assert find_groups(model, lambda: transformers_loss(model, SHORT)) == []
+
+
+def test_a_wrong_kernel_is_noticed_and_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    wrong = staticmethod(lambda _context, gradient: (gradient, None, None))
+    monkeypatch.setattr(fused_rotation._Rotation, "backward", wrong)
+    _, remarks = step(adapted(tiny_model()), Fit("float32", 4), SHORT)
+    assert remarks == {"layers are not fused, so steps are slower: a trial gave other gradients"}
+
+
+def test_a_model_that_ignores_the_mask_or_the_positions_of_a_tree_gets_none() -> None:
+    for ignored in ("attention_mask", "position_ids"):
+        model = tiny_model(initializer_range=0.2)
+        model.register_forward_pre_hook(
+            lambda _, inputs, options, name=ignored: (inputs, options | {name: None}),
+            with_kwargs=True,
+        )
+        assert objection_to_trees(model)
+    assert "trial failed" in str(objection_to_trees(tiny_model("bloom")))
+
+
+def test_nothing_of_the_kernels_is_left_after_a_step_or_an_error() -> None:
+    def state() -> tuple[object, ...]:
+        replaced = [name for name, each in model.named_modules() if "forward" in vars(each)]
+        functions = ALL_ATTENTION_FUNCTIONS["sdpa"], modeling_llama.apply_rotary_pos_emb
+        return replaced, functions, list(model.state_dict())
+
+    model = adapted(tiny_model())
+    before = state()
+    loop_of(model, SHORT, Fit("float32", 4)).step()
+    with pytest.raises(MemoryError), Kernels(model).applied():
+        assert state() != before
+        raise MemoryError
+    assert state() == before
+    assert transformers_loss(copy.deepcopy(model), SHORT) == transformers_loss(model, SHORT)
+
+
+def test_compiled_layers_are_left_to_the_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
+    model = adapted(tiny_model())
+    kernels = Kernels(model)
+    CompiledLayers(model, "cpu")
+    with kernels.applied():
+        assert "forward" not in vars(model.model.norm) and not kernels.skips_masked_pairs
+
+
+@pytest.mark.parametrize(("prefix_tokens", "expected_s"), [(0, 2), (64, 5), (256, 8)])
+def test_the_overhead_includes_the_prefix(prefix_tokens: int, expected_s: float) -> None:
+    """Passes take 2 s without a prefix, and 5 s with the part of it that is timed."""
+    model = tiny_model(max_position_embeddings=256)
+    times = np.cumsum([0, 2] * 3 + [0, 5] * 3).tolist()
+    loop = loop_of(model, SHORT, Fit("float32", 4))
+    assert loop.measure_overhead_s(iter(times).__next__, prefix_tokens) == expected_s
