@@ -62,7 +62,9 @@ def families() -> Iterator[str]:
         [each.name, f"`{each.model_type}`", answers[each.packs], answers[each.fuses_attention]]
         for each in FAMILIES.values()
     ]
-    yield _table(["Family", "`model_type`", "Packs short chats", "Fused attention"], rows)
+    yield _table(
+        ["Family", "`model_type`", "Chats share rows and prefixes", "Fused attention"], rows
+    )
 
 
 def commands() -> Iterator[str]:

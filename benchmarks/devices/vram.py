@@ -34,7 +34,7 @@ from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import loop_of, peak_bytes, run_of
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import LEDGER, imitating
-from p2pdiloco.learn import cross_entropy
+from p2pdiloco.learn import cross_entropy, shortcuts
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models import checkpoint, dry_run
 from p2pdiloco.models.devices import AMPERE
@@ -117,13 +117,15 @@ def measure_memory(name: str, num_layers: int | None, work: Path) -> dict[str, A
         cut = write_zeros(work / "cut", name, num_hidden_layers=num_layers, num_kv_shared_layers=0)
         stepped = run_of(cut, LENGTH)
     gc.collect()
-    # The trials of head and packing need values: the first gets its logits, and rows are packed.
+    # The probes need values: that of the head gets its logits, and the others their usual results.
+    packs = FAMILIES[MODELS[name][1]["model_type"]].packs
     probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
     with (
         patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=dry_run.DryRun().execute),
         patch.object(checkpoint, "unmapped_files", nullcontext),
         patch.object(cross_entropy, "_probe", probe_head),
-        patch.object(InnerLoop, "_packs", FAMILIES[MODELS[name][1]["model_type"]].packs),
+        patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
+        patch.object(shortcuts._Trial, "equals", return_value=True),
     ):
         peak = peak_bytes(stepped, fit)
     return {

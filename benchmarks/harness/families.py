@@ -32,7 +32,7 @@ class Family:
     model_type: str
     settings: dict[str, Any] = field(default_factory=dict)
     packs: bool = True
-    """Whether short chats share a row."""
+    """Whether short chats share a row, and their common prefix."""
     fuses_attention: bool = True
     """Whether transformers can compute its attention without a matrix of weights."""
 

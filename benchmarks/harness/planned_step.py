@@ -1,15 +1,18 @@
 """A LoRA run on a checkpoint, and the memory that its steps take on the stand-in."""
 
 import gc
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.shortcuts import Kernels
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.experts import balance_on_request
@@ -67,6 +70,14 @@ def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVIC
     balance_on_request(model)
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     return InnerLoop(model, Chats(lengths), spec.inner, fragments, device, fit=fit)
+
+
+@contextmanager
+def plain_path() -> Iterator[None]:
+    """Makes loops do without trees and fused layers, as when their probes fail. The memory plan
+    must cover that."""
+    with patch.object(InnerLoop, "_takes_trees", False), patch.object(Kernels, "_are_used", False):
+        yield
 
 
 def peak_bytes(spec: RunSpec, fit: Fit) -> int:

@@ -116,6 +116,7 @@ class CpuAttention:
         dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else query.dtype
         if is_causal is None:
             is_causal = getattr(module, "is_causal", True)
+        blocks: Sequence[_Block]
         if attention_mask is None:
             blocks = _CAUSAL_ROW if is_causal and dtype.itemsize == 2 else ()
         else:

@@ -109,7 +109,10 @@ class _Projection:
 
 
 class _Products(torch.autograd.Function):
-    """x W' + b + scale x A' B' for each projection. `matrices` are all A, then all B."""
+    """x W' + b + scale x A' B' for each projection. `matrices` are all A, then all B.
+
+    With a `beta` of 0, `addmm_` overwrites its tensor with a scaled product, in one operation.
+    """
 
     @staticmethod
     def forward(
@@ -121,7 +124,8 @@ class _Products(torch.autograd.Function):
         lows = low_rn.split_with_sizes([b.shape[1] for b in all_b])
         outputs = []
         for projection, b, low in zip(projections, all_b, lows, strict=True):
-            output_no = _scaled_product(low.T, b.T, projection.scale)
+            output_no = input_ni.new_empty(len(input_ni), len(b))
+            output_no.addmm_(low.T, b.T, beta=0, alpha=projection.scale)
             if projection.weight_oi is not None:
                 output_no.addmm_(input_ni, projection.weight_oi.T)
             if projection.bias_o is not None:
@@ -141,12 +145,12 @@ class _Products(torch.autograd.Function):
         a_ri, all_b = _split(joined, matrices)
         of_joined = torch.empty_like(joined)
         of_a_ri, of_all_b = _split(of_joined, matrices)
-        lows = low_rn.split_with_sizes([b.shape[1] for b in all_b])
-        of_lows = []
+        of_low_nr = low_rn.new_empty(low_rn.T.shape)
+        ranks = [b.shape[1] for b in all_b]
+        lows, of_lows = low_rn.split_with_sizes(ranks), of_low_nr.split_with_sizes(ranks, 1)
         for n, projection in enumerate(context.projections):
             of_all_b[n].addmm_(gradients[n].T, lows[n].T, beta=0, alpha=projection.scale)
-            of_lows.append(_scaled_product(gradients[n], all_b[n], projection.scale))
-        of_low_nr = torch.cat(of_lows, 1) if len(of_lows) > 1 else of_lows[0]
+            of_lows[n].addmm_(gradients[n], all_b[n], beta=0, alpha=projection.scale)
         if input_ni is not None:
             of_a_ri.addmm_(of_low_nr.T, input_ni, beta=0)
         of_input_ni = None
@@ -158,11 +162,6 @@ class _Products(torch.autograd.Function):
         of_matrices = _views(of_joined.to(matrices[0].dtype), matrices)
         wanted = zip(of_matrices, context.needs_input_grad[2:], strict=True)
         return of_input_ni, None, *(each if is_wanted else None for each, is_wanted in wanted)
-
-
-def _scaled_product(left: Tensor, right: Tensor, scale: float) -> Tensor:
-    """Takes one operation. With a `beta` of 0, `addmm` ignores the values that it adds to."""
-    return left.new_empty(len(left), right.shape[1]).addmm_(left, right, beta=0, alpha=scale)
 
 
 def _join(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:

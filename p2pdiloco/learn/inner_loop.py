@@ -86,9 +86,8 @@ class FittedLoop(LocalModel):
         self._larger_fits: list[Fit] = []
         self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
 
-    @cached_property
-    def _kernels(self) -> Kernels:
-        """Those of a language model, which the first use probes."""
+    def _probe_kernels(self) -> Kernels:
+        """Returns the kernels of a language model, and remarks on it if they cannot be used."""
         with self._precision.autocast():
             kernels = Kernels(self.model)
         if kernels.objection:
@@ -329,6 +328,11 @@ class InnerLoop(MicroBatchLoop[Row]):
             return Layout(width_multiple)
         skips = self._kernels.skips_masked_pairs
         return Layout(width_multiple, tree_rules(self.model, self._objective.num_sequences, skips))
+
+    @cached_property
+    def _kernels(self) -> Kernels:
+        """Like all probes, this waits for its first use, which the ranks make together."""
+        return self._probe_kernels()
 
     @cached_property
     def _takes_trees(self) -> bool:

@@ -184,7 +184,7 @@ class _Trial:
         assert batch.wanted_n is not None
         with (
             eval_mode(model),
-            torch.enable_grad(),  # type: ignore[no-untyped-call]
+            torch.enable_grad(),
             torch.compiler.set_stance("force_eager"),
             model.get_input_embeddings().register_forward_hook(nudge),
         ):

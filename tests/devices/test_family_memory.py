@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from benchmarks.harness.families import FAMILIES
-from benchmarks.harness.planned_step import loop_of, peak_bytes, run_of
+from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run_of
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.models import fused_attention
 from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
@@ -56,7 +56,10 @@ def test_the_plan_is_near_the_peak(
 ) -> None:
     spec, ledger.memory_bytes = runs(kind, length), 1 << 32
     with imitating(row):
-        ratio = learner_bytes(spec, fit, row) / peak_bytes(spec, fit)
+        with plain_path():
+            plain_bytes = peak_bytes(spec, fit)
+        assert peak_bytes(spec, fit) <= 1.02 * plain_bytes  # the shortcuts take no more
+    ratio = learner_bytes(spec, fit, row) / plain_bytes
     print(f"plan / peak: {ratio:.2f}")  # noqa: T201  # for `pytest -s`
     if (kind, length, fit.precision) == ("lfm2", 2048, "4bit") and 0.88 <= ratio < 0.9:
         pytest.xfail("a known miss, which the manual states")

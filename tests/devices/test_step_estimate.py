@@ -1,5 +1,6 @@
 """A step takes the memory that was planned for it."""
 
+import gc
 from dataclasses import dataclass
 from typing import Any
 
@@ -8,6 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
+from benchmarks.harness.planned_step import plain_path
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy
@@ -46,13 +48,15 @@ LORA = AdapterSpec(rank=2)
 
 @dataclass
 class Chats:
-    """Two micro-batches of packed rows."""
+    """Two micro-batches of packed rows, which share no prefix."""
 
     cursor: int = 0
 
     def next_batch(self, batch_size: int) -> list[Example]:
         lengths = [LENGTH] + [LENGTH // 2] * (4 * ROWS - 2)
-        return [Example(np.arange(n + 1), np.ones(n + 1, np.bool_)) for n in lengths]
+        return [
+            Example(i + np.arange(n + 1), np.ones(n + 1, np.bool_)) for i, n in enumerate(lengths)
+        ]
 
 
 def built(adapter: AdapterSpec | None, precision: str) -> PreTrainedModel:
@@ -97,12 +101,20 @@ def test_the_estimate_is_near_the_peak(
     """With checkpointing, the footprint leaves room for a second layer."""
     for module in (planning, cross_entropy):  # so that this small model has four chunks
         monkeypatch.setattr(module, "LOGIT_CHUNK_VALUES", LENGTH * CONFIG["vocab_size"])
-    torch.manual_seed(0)
-    model, before = built(adapter, fit.precision), ledger.used_bytes
-    fragments = plan_fragments(parameter_shapes(model), 1, ())
-    with imitating(row):
+
+    def peak_bytes() -> int:
+        gc.collect()
+        torch.manual_seed(0)
+        model, before = built(adapter, fit.precision), ledger.used_bytes
+        fragments = plan_fragments(parameter_shapes(model), 1, ())
         loop = InnerLoop(model, Chats(), InnerSpec(optimizer="adamw"), fragments, DEVICE, fit=fit)
         ledger.peak_bytes = 0
         assert loop.step().tokens and loop.step().tokens
-    ratio = learner_bytes(run_of(adapter), fit, row) / (ledger.peak_bytes - before)
+        return ledger.peak_bytes - before
+
+    with imitating(row):
+        with plain_path():
+            plain_bytes = peak_bytes()
+        assert peak_bytes() <= plain_bytes
+    ratio = learner_bytes(run_of(adapter), fit, row) / plain_bytes
     assert 0.9 < ratio < (1.35 if fit.gradient_checkpointing else 1.1)

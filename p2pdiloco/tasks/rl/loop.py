@@ -60,6 +60,7 @@ class RlLoop(FittedLoop):
         self.shares = shares
         self._is_pretrained = spec.model.checkpoint is not None
         self._shares_prefixes = self._is_pretrained and self._can_share_prefixes()
+        self._kernels = self._probe_kernels()
         self._pass_tokens_max, self._length_max = rl_pass_tokens(spec), spec.data.sequence_length
         self._temperature = rl_of(spec).temperature
         self._loss_rules = loss_rules_of(spec)
