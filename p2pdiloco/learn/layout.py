@@ -26,6 +26,10 @@ CPU_PASS_TOKENS = 32
 KEYS_PER_HIDDEN = 2
 """Attention to twice as many keys as the model is wide costs a token as much as its products."""
 
+MASKED_PER_VALUE = 8
+"""Where masked pairs are skipped, only the mask is left, which all layers share. So many of its
+pairs cost as much as one value of a token's hidden state in one layer."""
+
 GAIN_MIN = 0.03
 """Trees that save less of a step than this are not worth their masks."""
 
@@ -51,7 +55,7 @@ class TreeRules:
     pass_tokens: int
     """The fixed cost of a pass, in the unit of all costs: the products of one token."""
     pair_cost: float
-    """The cost of one token's attention to another; 0 if masked pairs are skipped."""
+    """The cost of each pair of tokens in a row."""
 
     def cost(self, passes: Sequence[Pass], *, is_causal: bool = False) -> float:
         """Without a mask, fused attention skips the half of the pairs that lie in the future."""
@@ -63,11 +67,13 @@ class TreeRules:
 def tree_rules(model: PreTrainedModel, num_sequences: int, skips_masked_pairs: bool) -> TreeRules:
     """Returns the rules for a model on its present device."""
     hidden_size = model.get_input_embeddings().weight.shape[1]
+    num_layers = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
+    pairs_per_hidden = MASKED_PER_VALUE * num_layers if skips_masked_pairs else KEYS_PER_HIDDEN
     return TreeRules(
         nodes_max(model),
         num_sequences,
         pass_tokens=CPU_PASS_TOKENS if model.device.type == "cpu" else PADDING_TOKENS_MAX,
-        pair_cost=0.0 if skips_masked_pairs else 1 / (KEYS_PER_HIDDEN * hidden_size),
+        pair_cost=1 / (pairs_per_hidden * hidden_size),
     )
 
 

@@ -47,7 +47,8 @@ class TextTask(Task):
 
     def objective(self, model: PreTrainedModel) -> Objective:
         """Collates the examples that `spec.traits.encoder` has made, and gives their loss."""
-        return Objective(model, takes_trees=True)
+        # Windows of text have neither a common prefix nor padding.
+        return Objective(model, takes_trees=self.spec.traits.marks_answers)
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> InnerLoop:
         stream, inner, fragments = self.batches(node_key), self.spec.inner, fragments_of(self.spec)

@@ -35,6 +35,8 @@ def test_ranks_on_different_cards_plan_for_the_weakest(monkeypatch: pytest.Monke
         own.copy_(torch.stack(offers).amin(0))
 
     monkeypatch.setattr(torch.distributed, "all_reduce", reduce)
-    fitting._weakest(Device(16 * GB, "fp16", traits=VOLTA))
-    weakest = fitting._weakest(Device(8 * GB, "bf16", traits=AMPERE))
+    monkeypatch.setattr(fitting, "row_of", {"cuda:0": VOLTA, "cuda:1": AMPERE}.get)
+    first, second = (Start("", "", "node", name, 1) for name in ("cuda:0", "cuda:1"))
+    fitting._weakest(Device(16 * GB, "fp16", traits=VOLTA), first)
+    weakest = fitting._weakest(Device(8 * GB, "bf16", traits=AMPERE), second)
     assert weakest == Device(8 * GB, "fp16", traits=VOLTA)

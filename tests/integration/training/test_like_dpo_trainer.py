@@ -15,6 +15,7 @@ from two_ranks import on_two_ranks
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.parallel import Shards
+from p2pdiloco.learn.prefix_tree import Tree
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
@@ -114,6 +115,7 @@ def test_loss_gradient_and_accuracy_equal_the_trainer_s(
             model.zero_grad()
             rows = loop._draw()
             assert len(rows) < len(TRIPLES), "some pairs share a row"
+            assert all(isinstance(part[0], Tree) for part, _ in loop._passes(rows))
             assert loop._accumulate(rows) == pytest.approx(expected.item(), abs=1e-5)
             ours, wanted = ({n: p.grad for n, p in trained(m).items()} for m in (model, theirs))
             torch.testing.assert_close(ours, wanted, atol=1e-5, rtol=1e-4)

@@ -316,7 +316,7 @@ def test_muon_trains_an_adapter_which_leaves_nothing_to_adam(text: Text) -> None
 
 def test_running_out_of_memory_does_not_change_the_steps_of_muon(text: Text) -> None:
     def allocate(_module: object, _inputs: object, gradients: tuple[torch.Tensor]) -> None:
-        if len(gradients[0]) > 1:
+        if gradients[0].shape[:2].numel() > SEQUENCE:
             raise MemoryError
 
     roomy, tight = make_loop(text, MUON), make_loop(text, MUON)
