@@ -131,7 +131,9 @@ def _settings(spec: RunSpec) -> Iterator[str]:
         shown["outer"] = ("learning_rate", "trend_decay")
     if not spec.model.module:
         rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
-        batch = ("batch_size", "batch_divisor") if spec.inner.batch_steps > 1 else ("batch_size",)
+        divisor = ("batch_divisor",) if spec.inner.batch_steps > 1 else ()
+        critical = ("critical_batch_size",) if spec.inner.critical_steps else ()
+        batch = ("batch_size", *divisor, *critical)
         inner = ("optimizer", *rate, "learning_rate", "schedule", *batch, "autoscale")
         shown = {"inner": inner, **shown}
         if spec.traits.has_sequences:

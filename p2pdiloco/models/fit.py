@@ -340,11 +340,13 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 
 
 def _size_max(spec: RunSpec, device: Device) -> int:
-    """The largest batch that the core may steer a learner to. A CPU has no use for it at once."""
+    """The largest batch that the core may steer a learner to. A CPU has no use at once for more
+    than it takes to spread the overhead of a pass."""
     if spec.traits.rolls_out:
         return rl_micro_batch_size(spec)
     grows = spec.inner.autoscale and spec.footprint and device.traits != CPU
-    return spec.inner.batch_size * (BATCH_FACTOR_MAX if grows else 1)
+    critical_size = spec.inner.critical_steps * spec.inner.step_examples
+    return max(critical_size, spec.inner.batch_size * (BATCH_FACTOR_MAX if grows else 1))
 
 
 def _useful_size(spec: RunSpec, device: Device) -> int:

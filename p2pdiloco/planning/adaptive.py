@@ -31,6 +31,9 @@ so with a spreader, which passes a merge on at once."""
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as that density fits, and down to this time. Each
 round also costs processor time and writes."""
+LARGE_UPDATES_SHARE = 1 / 2
+"""A period needs only this share of H updates if they exceed the spec's batch. Their learners drift
+apart faster, and the run has fewer of them."""
 PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
 """The fastest learners with this share of the throughput set the pace. Where the batch is divided,
 the others keep the work that misses a round, so fewer need to be awaited."""
@@ -111,7 +114,7 @@ class Scale:
     """The steps into which the spec's batch is divided."""
     own_least_steps: int = 1
     pace_least_steps: int = 1
-    """The fewest steps of an update that keep our device busy, and that of the fastest learner."""
+    """The steps of an update that `batch.py` chooses for us, and for the fastest learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +132,9 @@ class RoundPlan:
     batch_factor: int = 1
     rate_factor: float = 1.0
     """The factors on this learner's batch and rates, in a run that scales them."""
+    effective_members: float = 1.0
+    run_s: float = 0.0
+    """Those of the `Scale` that the factors rest on."""
     lead_steps: int = LEAD_STEPS
     """The steps that a learner at the pace takes at once."""
     pace_share: float = PACE_SHARE
@@ -228,6 +234,8 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
         plan,
         batch_factor=own,
         rate_factor=scaling.rate_factor(batches, scale.effective_members, run_steps),
+        effective_members=scale.effective_members,
+        run_s=scale.run_s,
         lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
     )
 
@@ -263,9 +271,9 @@ def _least_s(
     if scale is None:
         return steps_s
     room_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured)) if budget else math.inf
-    return min(
-        scale.batch_steps * steps_s, max(scale.pace_least_steps * steps_s, room_s, DIVIDED_MIN_S)
-    )
+    updates_s = scale.pace_least_steps * steps_s
+    divided_s = min(scale.batch_steps * steps_s, max(updates_s, room_s, DIVIDED_MIN_S))
+    return max(divided_s, LARGE_UPDATES_SHARE * updates_s)
 
 
 def _bounds(

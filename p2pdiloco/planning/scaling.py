@@ -19,8 +19,6 @@ STEPS_PER_RUN = 2000
 SHORTNESS_MAX = 16.0
 """Rates rise as a run gets shorter, until it is this many times shorter than that."""
 BATCH_FACTOR_MAX = 256
-OVERHEAD_SHARE_MAX = 0.25
-"""A batch keeps its device busy if the fixed cost of a pass is at most this share of its time."""
 MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
 
@@ -70,15 +68,6 @@ def batch_factor(period_steps: float, run_steps: float) -> int:
     period and in the run."""
     most = min(period_steps / STEPS_PER_PERIOD, run_steps / STEPS_PER_RUN, BATCH_FACTOR_MAX)
     return 1 << max(0, int(most).bit_length() - 1)
-
-
-def least_steps(overhead_s: float, step_s: float, batch_steps: int) -> int:
-    """Returns the fewest steps of an update that keep a device busy, at most those of the spec's
-    batch. An update takes `overhead_s`, and `step_s` for each step."""
-    steps = 1
-    while steps < batch_steps and steps * step_s < overhead_s * (1 / OVERHEAD_SHARE_MAX - 1):
-        steps *= 2
-    return steps
 
 
 def rated_batches(batches: float, run_steps: float) -> float:

@@ -6,6 +6,7 @@ from p2pdiloco.features import Features, features_of
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Payloads
+from p2pdiloco.planning.batch import BatchRule
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId
@@ -67,6 +68,8 @@ class NodeConfig:
     """Whether batch, rates and outer step follow the plan and the number of members."""
     batch_steps: int = 1
     """The steps into which the spec's batch is divided."""
+    critical_steps: int = 0
+    """The steps of its critical batch, if it has one."""
     pretrains: bool = False
     """Whether the run trains a new language model. Its rates alone are tuned for long runs."""
     wants_credit: bool = False
@@ -80,6 +83,10 @@ class NodeConfig:
     @property
     def divides_batch(self) -> bool:
         return self.autoscales and self.batch_steps > 1
+
+    @property
+    def batch_rule(self) -> BatchRule:
+        return BatchRule(self.batch_steps, self.critical_steps)
 
     @property
     def fills_links(self) -> bool:

@@ -12,8 +12,8 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.schedule import Average, Clocks, SyncTimes
-from p2pdiloco.planning import scaling
-from p2pdiloco.planning.adaptive import RoundPlan
+from p2pdiloco.planning.adaptive import STEP_MIN_S, RoundPlan
+from p2pdiloco.planning.batch import UpdateCost
 from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig
@@ -424,16 +424,22 @@ class CoreState:
 
     @property
     def least_steps(self) -> int:
-        """The fewest steps of an update that keep our device busy; 1 until that is measured."""
+        """The steps of an update that suit what it costs our learner; 1 until that is measured."""
         if (step_s := self.learner.net_step_s.value) is None:
             return 1
-        return scaling.least_steps(self.learner.overhead_s, step_s, self.config.batch_steps)
+        cost = UpdateCost(self.learner.overhead_s, step_s)
+        members = self.plan.effective_members if self.plan else 1.0
+        return self.config.batch_rule.least_steps(cost, members, self._run_steps(self.step_s))
 
     def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
-        """Returns `least_steps` of the fastest learner. The spec's batch bounds a false claim."""
+        """Returns `least_steps` of the fastest learner, whose claim is bounded as its choice is."""
         learners = [(self.step_s, self.least_steps), *((h.step_s, h.least_steps) for h in heard)]
-        _, steps = min((each for each in learners if each[0]), default=(0.0, 1))
-        return min(max(1, steps), self.config.batch_steps)
+        step_s, steps = min((each for each in learners if each[0]), default=(0.0, 1))
+        return min(max(1, steps), self.config.batch_rule.most_steps(self._run_steps(step_s)))
+
+    def _run_steps(self, step_s: float) -> float:
+        """Returns the steps of this duration that fit into the whole run, by the newest plan."""
+        return self.plan.run_s / max(step_s, STEP_MIN_S) if self.plan else 0.0
 
     def swarm_step_s(self) -> float:
         """Returns the median step time of this learner and (a sample of) the other ready ones."""

@@ -31,13 +31,13 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
 """The version of a run that uses nothing newer. A node speaks the version of its run."""
-PROTOCOL_VERSION_MAX = 9
+PROTOCOL_VERSION_MAX = 10
 """The newest version that this release speaks. In version 2 a run carries files; version 3 has
 sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
 version 5 has RL with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
-version 8 has a common start, an outer EMA, and the rules of 0.4; version 9 has the rules of 0.5.
-See `p2pdiloco.features`."""
+version 8 has a common start, an outer EMA, and the rules of 0.4; version 9 has the rules of 0.5;
+version 10 has a critical batch. See `p2pdiloco.features`."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
@@ -176,7 +176,7 @@ class Heartbeat:
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The steps of an update that keep the sender's device busy, if more than one."""
+    """The steps of an update that suit what it costs the sender, if more than one."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A tag that the nodes of one machine share. Earlier releases ignore it."""
 

@@ -140,6 +140,8 @@ def _idle_warning(draft: RunSpec) -> str | None:
     for effect in filter(applies.get, applies):
         if not with_defaults(draft).autoscales:
             return f"{effect} in a run that does not scale its settings; remove it"
+    if draft.inner.critical_batch_size and not with_defaults(draft).inner.critical_steps:
+        return "inner.critical_batch_size has no effect unless the batch is divided; remove it"
     if draft.sync.rules != SyncSpec().rules and not with_defaults(draft).plans_rounds:
         return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
     return None

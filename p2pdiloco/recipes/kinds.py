@@ -142,8 +142,14 @@ def scaled_adapter() -> Recipe:
 
 def divided_batch() -> Recipe:
     """Fine-tuning learns more per example from small batches, so the members divide the batch.
+    Where an update has a high fixed cost, they take a larger one; see `planning/batch.py`.
     Inner momentum would hold back a slow learner's few gradients until they are stale."""
-    return {"inner.batch_divisor": 4, "inner.betas": (0.5, 0.95), "sync.merge": "normalized"}
+    return {
+        "inner.batch_divisor": 4,
+        "inner.critical_batch_size": 32,
+        "inner.betas": (0.5, 0.95),
+        "sync.merge": "normalized",
+    }
 
 
 def gossiped_adapter() -> Recipe:

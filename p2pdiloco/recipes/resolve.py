@@ -43,9 +43,15 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
 
 def recipe_for(draft: RunSpec) -> Recipe:
     """Returns the recipe of the release that the draft's `defaults` names."""
-    if draft.defaults in (None, "0.3"):
-        return earlier.recipe_of_0_3(draft)
-    return earlier.recipe_of_0_4(draft) if draft.defaults == "0.4" else kinds.recipe_for(draft)
+    match draft.defaults:
+        case None | "0.3":
+            return earlier.recipe_of_0_3(draft)
+        case "0.4":
+            return earlier.recipe_of_0_4(draft)
+        case "0.5":
+            return earlier.recipe_of_0_5(draft)
+        case _:
+            return kinds.recipe_for(draft)
 
 
 def upgraded(draft: RunSpec) -> RunSpec:
@@ -83,6 +89,8 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     if not (settings["inner.autoscale"] and settings["sync.adaptive"]):
         settings["outer.trend_decay"] = own["outer.trend_decay"]
         settings["inner.batch_divisor"] = own["inner.batch_divisor"]
+    if settings["inner.batch_divisor"] == 1:
+        settings["inner.critical_batch_size"] = own["inner.critical_batch_size"]
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)

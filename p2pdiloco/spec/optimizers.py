@@ -38,6 +38,10 @@ class InnerSpec(Section):
     batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)
     """With autoscale: a member may divide batch_size by up to this, as far as its device stays busy
     and the examples divide evenly. Steps then count the smallest of these batches."""
+    critical_batch_size: int = added(0, ge=0, le=1 << 16)
+    """With a divided batch: the examples of all members in an update at which a run needs twice the
+    fewest updates. Each member derives its fastest batch from this and from what an update costs
+    it, and may exceed batch_size for that. With 0 it only keeps its device busy."""
     autoscale: bool = added(False)
     """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
     with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
@@ -53,6 +57,12 @@ class InnerSpec(Section):
     @property
     def step_examples(self) -> int:
         return self.batch_size // self.batch_steps
+
+    @property
+    def critical_steps(self) -> int:
+        """The critical batch in steps; 0 if there is none, or if the batch is not divided."""
+        is_divided = self.batch_steps > 1
+        return math.ceil(self.critical_batch_size / self.step_examples) if is_divided else 0
 
     @model_validator(mode="after")
     def _decay_after_warmup(self, info: ValidationInfo) -> Self:

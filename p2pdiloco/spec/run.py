@@ -22,10 +22,10 @@ from p2pdiloco.spec.section import Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.traits import TaskTraits, task_traits
 
-DEFAULTS = "0.5"
+DEFAULTS = "0.6"
 """The value of the key `defaults` in a new draft."""
 
-KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", DEFAULTS)
+KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", DEFAULTS)
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
@@ -56,6 +56,9 @@ outer EMA or the rules of 0.4."""
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9}
 """The protocol that each value of `sync.rules` needs."""
 
+CRITICAL_BATCH_PROTOCOL_VERSION = 10
+"""The protocol of a run that has a critical batch."""
+
 
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
@@ -63,7 +66,7 @@ class RunSpec(Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
-    """The release whose recipe fills in the keys that a draft leaves out: "0.3" to "0.5", or "0.2"
+    """The release whose recipe fills in the keys that a draft leaves out: "0.3" to "0.6", or "0.2"
     for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
     differs from 0.2.0. It is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
@@ -303,6 +306,8 @@ class RunSpec(Section):
     @property
     def rounds_protocol_version(self) -> int:
         """The protocol that the task, the rules, the batch, the start and the outer EMA need."""
+        if self.inner.critical_batch_size:
+            return CRITICAL_BATCH_PROTOCOL_VERSION
         if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
             return RULES_PROTOCOL_VERSIONS["0.5"]
         version = RULES_PROTOCOL_VERSIONS["0.5" if self.traits.has_reference else self.sync.rules]

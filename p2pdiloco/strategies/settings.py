@@ -44,6 +44,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         wait_for=spec.sync.wait_for,
         end_tokens=spec.end_tokens,
         batch_steps=spec.inner.batch_steps,
+        critical_steps=spec.inner.critical_steps,
         pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales or gossip_autoscales(spec),

@@ -17,6 +17,7 @@ from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
 NEW = with_defaults(
     RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
 )
+INNER_OF_0_5 = NEW.inner.model_copy(update={"critical_batch_size": 0})
 NO_TREND = NEW.outer.model_copy(update={"trend_decay": 0.0})
 
 
@@ -89,8 +90,8 @@ def test_unequal_members_end_with_one_model_that_has_the_work_of_each(tmp_path: 
     swarm.play(scenario)
 
 
-def test_each_member_divides_the_batch_as_far_as_its_device_stays_busy(tmp_path: Path) -> None:
-    swarm = swarm_of(tmp_path)
+def test_members_of_0_5_divide_the_batch_as_far_as_their_devices_stay_busy(tmp_path: Path) -> None:
+    swarm = swarm_of(tmp_path, inner=INNER_OF_0_5)
 
     async def scenario() -> list[int]:
         members = zip(members_of(swarm, 3), (0.1, 0.25, 2.0), strict=True)
@@ -99,6 +100,37 @@ def test_each_member_divides_the_batch_as_far_as_its_device_stays_busy(tmp_path:
         return [shell.node.state.learner.steering.batch_factor for shell in swarm.shells.values()]
 
     assert swarm.play(scenario) == [1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    ("num_members", "run_steps", "batch"), [(1, 2000, 16), (2, 2000, 8), (1, 500, 8)]
+)
+def test_the_batch_follows_the_cost_the_members_and_the_length_of_the_run(
+    tmp_path: Path, num_members: int, run_steps: int, batch: int
+) -> None:
+    swarm = swarm_of(tmp_path, end=EndSpec(tokens=run_steps * TOKENS_PER_STEP))
+
+    async def scenario() -> set[int]:
+        members = members_of(swarm, num_members)
+        swarm.start(*(replace(each, step_s=0.1, overhead_s=0.6) for each in members))
+        await swarm.train(20)
+        return {shell.node.state.learner.steering.batch_factor for shell in swarm.shells.values()}
+
+    assert swarm.play(scenario) == {batch}
+
+
+@pytest.mark.parametrize(("inner", "believed"), [(INNER_OF_0_5, 4), (NEW.inner, 32)])
+def test_a_false_claim_of_a_large_batch_is_bounded(tmp_path: Path, inner, believed: int) -> None:
+    swarm = swarm_of(tmp_path, inner=inner, end=EndSpec(tokens=10**5 * TOKENS_PER_STEP))
+
+    async def scenario() -> int:
+        swarm.start(*members_of(swarm, 2))
+        await swarm.train(5)
+        state = swarm.shells["m0"].node.state
+        [(_, heartbeat)] = state.membership.ready(state.now)
+        return state.pace_least_steps([replace(heartbeat, step_s=1e-9, least_steps=10**9)])
+
+    assert swarm.play(scenario) == believed
 
 
 @pytest.mark.parametrize(("rules", "is_dense"), [("0.3", True), ("0.4", False)])

@@ -148,6 +148,11 @@ def test_a_divided_batch_shortens_the_period_while_links_and_devices_allow() -> 
     assert new_plan(100, batch_steps=4, pace_least_steps=4).period_s == 24
 
 
+def test_a_period_holds_several_updates_of_a_batch_beyond_that_of_the_spec() -> None:
+    plans = [new_plan(100, batch_steps=4, pace_least_steps=steps) for steps in (8, 32)]
+    assert [plan.times.inner_steps / plan.lead_steps for plan in plans] == [3, 3]
+
+
 def test_a_straggler_changes_neither_pace_nor_period() -> None:
     speeds = (1.0, 2.0, 4.0, 4.0)
     without, beside = (new_plan(20, steps_s=s, batch_steps=4) for s in (speeds, (*speeds, 20.0)))

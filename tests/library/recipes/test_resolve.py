@@ -58,8 +58,9 @@ FORCED = {
     "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
     "outer.momentum": {"outer.trend_decay"},
-    "inner.autoscale": {"outer.trend_decay", "inner.batch_divisor"},
-    "sync.adaptive": {"outer.trend_decay", "inner.batch_divisor"},
+    "inner.autoscale": {"outer.trend_decay", "inner.batch_divisor", "inner.critical_batch_size"},
+    "sync.adaptive": {"outer.trend_decay", "inner.batch_divisor", "inner.critical_batch_size"},
+    "inner.batch_divisor": {"inner.critical_batch_size"},
     "sync.wire": {"sync.error_decay", "sync.error_lookahead"},
     "sync.inner_steps": {"sync.num_fragments", "sync.overlap_steps"},
     "sync.num_fragments": {"sync.inner_steps"},
@@ -164,7 +165,7 @@ def test_keys_that_cannot_fit_are_refused() -> None:
 
 @pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.5", in quotes'):
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.6", in quotes'):
         draft({}, defaults)
 
 
@@ -192,7 +193,7 @@ def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) ->
     assert with_defaults(draft(keys), old).rl == old.rl
 
 
-@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", DEFAULTS])
+@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", DEFAULTS])
 def test_a_common_start_does_not_change_how_rl_learns(defaults: str | None) -> None:
     tensors = (TensorLayout(name="a", shape=(6,)),)
     genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
@@ -209,6 +210,18 @@ def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
     run = with_defaults(draft(KINDS[kind]))
     assert with_defaults(run) == run == with_defaults(draft(KINDS[kind]), run)
     assert draft_warnings(draft(KINDS[kind])) == [] and merge_rule_warning(run) is None
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_only_a_critical_batch_sets_a_new_run_apart_from_one_of_0_5(kind: str) -> None:
+    old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", DEFAULTS))
+    assert not old.inner.critical_batch_size and old.rounds_protocol_version <= 9
+    if new.inner.critical_batch_size:
+        [difference] = differences(old, new)
+        assert difference.startswith("inner.critical_batch_size")
+        assert new.rounds_protocol_version == 10
+    else:
+        assert new == old
 
 
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
@@ -230,6 +243,7 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
         (SCRIPT | {"outer.trend_decay": 0.8}, "outer.trend_decay has no effect"),
         ({"sync.strategy": "gossip", "outer.trend_decay": 0.8}, "trend_decay has no effect"),
         ({"sync.strategy": "gossip", "sync.rules": "0.4"}, "sync.rules has no effect"),
+        ({"inner.critical_batch_size": 64}, "critical_batch_size has no effect"),
         ({"sync.merge": "rda"}, 'sync.merge = "mean"'),
     ],
 )
