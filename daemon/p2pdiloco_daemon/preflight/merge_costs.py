@@ -43,18 +43,22 @@ def adapts(spec: RunSpec) -> bool:
 
 
 def merge_costs(
-    spec: RunSpec, step_s: float, run_s: float = 0.0, uplinks_mbit: Sequence[int] = UPLINKS_MBIT
+    spec: RunSpec,
+    step_s: float,
+    run_s: float = 0.0,
+    uplinks_mbit: Sequence[int] = UPLINKS_MBIT,
+    least_steps: int = 1,
 ) -> list[MergeCost]:
-    """Estimates the cost on each typical uplink. `run_s` is the duration of a run with an end."""
+    """Estimates the cost on each typical uplink. The other arguments are those of a `Pace`."""
     if follows_links(spec):
         return [_gossip_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
     if adapts(spec):
-        return [_adaptive_cost(spec, step_s, mbit, run_s) for mbit in uplinks_mbit]
+        return [_adaptive_cost(spec, step_s, mbit, run_s, least_steps) for mbit in uplinks_mbit]
     return [_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
 
 
-def relayed_cost(spec: RunSpec, step_s: float, run_s: float) -> MergeCost:
-    return merge_costs(spec, step_s, run_s, [RELAY_MBIT // (MEMBERS + 1)])[0]
+def relayed_cost(spec: RunSpec, step_s: float, run_s: float, least_steps: int = 1) -> MergeCost:
+    return merge_costs(spec, step_s, run_s, [RELAY_MBIT // (MEMBERS + 1)], least_steps)[0]
 
 
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:
@@ -70,14 +74,16 @@ def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None)
     )
 
 
-def _adaptive_cost(spec: RunSpec, step_s: float, mbit: int, run_s: float) -> MergeCost:
+def _adaptive_cost(
+    spec: RunSpec, step_s: float, mbit: int, run_s: float, least_steps: int
+) -> MergeCost:
     """Derives the density from the link, and the period from the time that such merges take. A
     plan that fills the link has allowed for that time already."""
-    plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s)
+    plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, least_steps)
     cost = _cost(spec, step_s, mbit, plan.density)
     if not (_fills_links(spec) and plan.density):
         sync_s = ROUND_TRIPS_S + cost.merge_s / spec.sync.num_fragments
-        plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, sync_s)
+        plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, least_steps, sync_s)
     chosen = {"inner_steps_min": plan.times.inner_steps, "batch_factor": plan.batch_factor}
     return cost.model_copy(update=chosen)
 
@@ -100,6 +106,7 @@ def plan_for(
     steps_s: Sequence[float],
     mbit: float,
     run_s: float,
+    least_steps: int = 1,
     sync_s: float = ROUND_TRIPS_S,
 ) -> RoundPlan:
     """Returns the plan of the fastest of members with these times for the spec's batch."""
@@ -112,6 +119,8 @@ def plan_for(
         run_s=run_s,
         steers=spec.autoscales,
         batch_steps=spec.inner.batch_steps,
+        own_least_steps=least_steps,
+        pace_least_steps=least_steps,
     )
     measured = Measurements(
         steps_s=steps_s,

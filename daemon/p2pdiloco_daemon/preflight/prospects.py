@@ -1,6 +1,7 @@
 """Estimates on which uplinks a few equal members beat one of them alone, and by how much."""
 
 from collections.abc import Sequence
+from functools import partial
 
 from pydantic import BaseModel
 
@@ -8,6 +9,7 @@ from p2pdiloco.planning.gain import GainEstimate, remedies
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_costs, plan_for
+from p2pdiloco_daemon.preflight.pace import Pace, pace_of
 
 UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 MEMBERS_TRIED = (2, 4, 8)
@@ -46,27 +48,28 @@ class Prospect(BaseModel):
         return self.members.replace("gaming cards", "gaming GPUs")
 
 
-def card_step_s(num_parameters: int, num_tokens: float) -> float:
+def card_step_s(num_parameters: int, num_tokens: float, overhead_s: float = 0.0) -> float:
     """Estimates the time of a step that passes so many tokens through the model."""
-    return max(CARD_STEP_MIN_S, num_parameters * num_tokens / CARD_PARAMETER_TOKENS_PER_S)
+    work_s = num_parameters * num_tokens / CARD_PARAMETER_TOKENS_PER_S
+    return max(CARD_STEP_MIN_S, overhead_s + work_s)
 
 
-def run_s_of(spec: RunSpec, step_s: float, step_tokens: float) -> float:
-    """Estimates the run's duration with `MEMBERS` members; 0 without an end."""
-    return (spec.end_tokens or 0) / (MEMBERS * step_tokens) * step_s
+def card_overhead_s(spec: RunSpec) -> float:
+    """Returns the fixed cost of an update, in a run whose batch follows it."""
+    return CARD_STEP_MIN_S if spec.inner.critical_steps else 0.0
 
 
 def estimate_for(
-    spec: RunSpec, steps_s: Sequence[float], mbit: float, run_s: float
+    spec: RunSpec, steps_s: Sequence[float], mbit: float, run_s: float, least_steps: int = 1
 ) -> GainEstimate:
     """Estimates the gain of members with these step times, by the plan that they would make."""
     assert spec.genesis
     density = None
     if spec.has_forecast:
-        plan = plan_for(spec, steps_s, mbit, run_s)
+        plan = plan_for(spec, steps_s, mbit, run_s, least_steps)
         period_s, density = plan.period_s, plan.density
     else:
-        [cost] = merge_costs(spec, min(steps_s), run_s, [round(mbit)])
+        [cost] = merge_costs(spec, min(steps_s), run_s, [round(mbit)], least_steps)
         period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * min(steps_s)
         period_s /= spec.inner.batch_steps
     return GainEstimate(
@@ -80,28 +83,36 @@ def estimate_for(
     )
 
 
-def _forecast(spec: RunSpec, num_members: int, step_s: float, alone_s: float) -> Forecast:
-    steps_s, run_s = [step_s] * num_members, alone_s / num_members
-    speed_ups = {m: estimate_for(spec, steps_s, m, run_s).speed_up or 0.0 for m in UPLINKS_MBIT}
-    return Forecast(num_members=num_members, run_s=run_s, speed_ups=speed_ups)
+def _estimate(spec: RunSpec, num_members: int, pace: Pace, mbit: float) -> GainEstimate:
+    return estimate_for(spec, [pace.step_s] * num_members, mbit, pace.run_s, pace.least_steps)
+
+
+def _forecast(spec: RunSpec, num_members: int, pace: Pace) -> Forecast:
+    speed_ups = {m: _estimate(spec, num_members, pace, m).speed_up or 0.0 for m in UPLINKS_MBIT}
+    return Forecast(num_members=num_members, run_s=pace.run_s, speed_ups=speed_ups)
 
 
 def prospect_of(
-    spec: RunSpec, members: str, step_s: float, step_tokens: float, num_members: int = MEMBERS
+    spec: RunSpec,
+    members: str,
+    step_s: float,
+    step_tokens: float,
+    num_members: int = MEMBERS,
+    overhead_s: float = 0.0,
 ) -> Prospect:
-    alone_s = MEMBERS * run_s_of(spec, step_s, step_tokens)
-    run_s = alone_s / num_members
-    steps_s = [step_s] * num_members
-    outlooks = {mbit: estimate_for(spec, steps_s, mbit, run_s) for mbit in UPLINKS_TRIED_MBIT}
+    """Returns the prospect of members whose steps are as `pace_of` takes them."""
+    pace_for = partial(pace_of, spec, step_s, overhead_s, step_tokens)
+    pace = pace_for(num_members)
+    outlooks = {mbit: _estimate(spec, num_members, pace, mbit) for mbit in UPLINKS_TRIED_MBIT}
     sizes = MEMBERS_TRIED if spec.has_forecast else ()
     typical = outlooks[UPLINKS_MBIT[0]]
     return Prospect(
         members=members,
-        run_s=run_s,
+        run_s=pace.run_s,
         uplink_mbit_min=next((mbit for mbit, each in outlooks.items() if not each.is_poor), None),
         shortfall=typical.reason if typical.is_poor else None,
-        alone_s=alone_s,
-        forecasts=[_forecast(spec, size, step_s, alone_s) for size in sizes],
+        alone_s=pace_for(1).run_s,
+        forecasts=[_forecast(spec, size, pace_for(size)) for size in sizes],
     )
 
 

@@ -88,6 +88,8 @@ class StepFacts(BaseModel):
     """Scaled to a whole batch."""
     device: str
     precision: Precision
+    overhead_s: float = 0.0
+    """The part of `step_s` that is the same for any batch, in a run whose batch follows it."""
 
     def line(self) -> str:
         where = "one CPU thread" if self.device == "cpu" else self.device

@@ -63,8 +63,9 @@ from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
 from p2pdiloco_daemon.preflight.machines import who_can_join
-from p2pdiloco_daemon.preflight.merge_costs import merge_costs, relayed_cost
+from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs, relayed_cost
 from p2pdiloco_daemon.preflight.own_task import try_task
+from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
@@ -127,22 +128,22 @@ def try_draft(request: TrialRequest) -> report.Checked:
     step, step_tokens = tried.step if tried else None, _step_tokens(spec, built)
     model_facts = _model_facts(spec, built, inputs, tried)
     step_times = _step_times(spec, built, model_facts, step)
-    step_s = next(iter(step_times.values()))
+    step_s, overhead_s = next(iter(step_times.values()))
     is_forecast = spec.end_tokens and not spec.traits.rolls_out
     outlook = [
-        prospects.prospect_of(spec, *each, step_tokens)
-        for each in step_times.items()
+        prospects.prospect_of(spec, members, whole_s, step_tokens, overhead_s=fixed_s)
+        for members, (whole_s, fixed_s) in step_times.items()
         if is_forecast
     ]
     if is_forecast and step and spec.traits.has_held_out and spec.data.source != "own":
         sample_tokens = open_task(spec, files).score_tokens()
         keep_forecast(spec, request.directory, step.step_s / step_tokens, sample_tokens)
     needs = _needs(spec, step.precision if step else "float32")
-    run_s = prospects.run_s_of(spec, step_s, step_tokens)
+    pace = pace_of(spec, step_s, overhead_s, step_tokens, MEMBERS)
     gain_warning = None
     if outlook:
         group = prospects.prospect_of(
-            spec, outlook[0].members, step_s, step_tokens, request.num_members
+            spec, outlook[0].members, step_s, step_tokens, request.num_members, overhead_s
         )
         gain_warning = prospects.prospect_warning(spec, group, request.num_members)
     found = report.Report(
@@ -157,8 +158,8 @@ def try_draft(request: TrialRequest) -> report.Checked:
         node=needs,
         machines=who_can_join(spec, needs.download_bytes),
         inner_steps=spec.sync.inner_steps,
-        merges=merge_costs(spec, step_s, run_s),
-        relayed_merge=relayed_cost(spec, step_s, run_s),
+        merges=merge_costs(spec, pace.step_s, pace.run_s, least_steps=pace.least_steps),
+        relayed_merge=relayed_cost(spec, pace.step_s, pace.run_s, pace.least_steps),
         method=report.method_of(spec),
         end=report.end_of(spec),
         outlook=outlook,
@@ -347,9 +348,15 @@ def _take_step(
             raise NotFiniteError(
                 f"the first step's gradient is not finite (loss {result.loss:.3g})"
             )
-    step_s = (clock() - started) * inner.batch_size / size
+    sample_s, overhead_s = clock() - started, 0.0
+    if inner.critical_steps and isinstance(trainer, InnerLoop):
+        overhead_s = min(sample_s, trainer.measure_overhead_s(clock))
     return report.StepFacts(
-        loss=losses[0], step_s=step_s, device=room.device, precision=fit.precision
+        loss=losses[0],
+        step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / size,
+        overhead_s=overhead_s,
+        device=room.device,
+        precision=fit.precision,
     )
 
 
@@ -362,20 +369,21 @@ def _step_tokens(spec: RunSpec, built: Built) -> float:
 
 def _step_times(
     spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
-) -> dict[str, float]:
-    """Returns the time of a step by the kind of member: like this machine, and a gaming GPU."""
+) -> dict[str, tuple[float, float]]:
+    """Returns the time of a step and the overhead in it, by the kind of member: like this machine,
+    and a gaming GPU."""
     passed = _step_tokens(spec, built)
     if built.images:
         passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
     elif built.data:
         passed *= built.data.num_tokens / built.data.num_targets
     size = model.num_trained_parameters + model.num_frozen_parameters
-    cards = {"gaming cards": prospects.card_step_s(size, passed)}
+    overhead_s = prospects.card_overhead_s(spec)
+    cards = {"gaming cards": (prospects.card_step_s(size, passed, overhead_s), overhead_s)}
     if step is None:
         return cards
-    return {
-        f"{'CPU threads' if step.device == 'cpu' else 'GPUs'} like this one": step.step_s
-    } | cards
+    kind = "CPU threads" if step.device == "cpu" else "GPUs"
+    return {f"{kind} like this one": (step.step_s, step.overhead_s)} | cards
 
 
 def _require_room_for_answers(spec: RunSpec) -> None:

@@ -1,5 +1,7 @@
 """Before a run is signed, its length and the members' speed say which uplinks it needs."""
 
+import pytest
+
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
     DEFAULTS,
@@ -11,6 +13,7 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.prospects import card_step_s, prospect_of, prospect_warning
 
 NUM, STEP_TOKENS = 135_000_000, 4096
@@ -73,6 +76,17 @@ def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_numbe
         assert 1 < each.speed_ups[5] < each.speed_ups[20] <= each.speed_ups[100] < each.num_members
     at_20 = [each.speed_ups[20] for each in prospect.forecasts]
     assert at_20 == sorted(at_20) and prospect.shortfall is None
+
+
+def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
+    run, step_s, overhead_s = adapter_run(600), 1.0, 0.9
+    prospect = prospect_of(run, "cards", step_s, STEP_TOKENS, overhead_s=overhead_s)
+    assert prospect.alone_s == pytest.approx(2400 * (0.1 + 0.9 * 4 / 32))
+    pace = pace_of(run, step_s, overhead_s, STEP_TOKENS, num_members=4)
+    [cost] = merge_costs(run, pace.step_s, pace.run_s, [100], pace.least_steps)
+    assert cost.batch_factor == 16 and prospect.run_s == pace.run_s > prospect.alone_s / 4
+    earlier = prospect_of(adapter_run(600, "0.5"), "cards", 1.0, STEP_TOKENS, overhead_s=overhead_s)
+    assert earlier.alone_s == 2400
 
 
 def test_a_run_that_is_too_short_for_its_links_is_told_to_train_alone() -> None:
