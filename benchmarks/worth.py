@@ -4,7 +4,7 @@ A swarm is worth k machines if tuned data parallel on k, with a free network, re
 loss in the same time. Worth is interpolated between the rungs of that ladder, linearly in log k. A
 swarm that takes longer than the ladder's time is divided by the excess.
 
-The swarm is the daemon's own code on a virtual clock (`benchmarks.harness.virtual_swarm`), with
+The swarm is simulated: the daemon's own code on a virtual clock (`harness/virtual_swarm.py`), with
 enforced uplinks and a bootstrap peer. At `end.tokens`, a member's final model is evaluated.
 Settings are tuned on seed 0. Seeds 1 to 3 are reported, and seed 1 alone from 16 members on.
 
@@ -75,6 +75,7 @@ def report(stored: Mapping[str, Any]) -> str:
     return "\n\n".join(
         [
             "# Worth\n\nMade by `python -m benchmarks.worth`, whose docstring has the method.",
+            "All times and links are simulated.",
             table((*columns, "merges", "commit"), rows),
             "Tuned data parallel:",
             table(("job", "machines", "loss", "seeds", "batch of each", "factor on rates"), rungs),

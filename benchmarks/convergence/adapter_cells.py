@@ -46,6 +46,11 @@ class AdapterCell:
         missed = self.late or (AWAY_SHARE if self.away else 0.0,) * len(self.speeds)
         return sum(speed * (1 - share) for speed, share in zip(self.speeds, missed, strict=True))
 
+    @property
+    def run_s(self) -> float:
+        """The time of the fastest member's `steps`, at the default batch."""
+        return self.steps * STEP_S * self.slowness * (1 + self.overhead)
+
     def speeds_at(self, share: float) -> tuple[float, ...]:
         """Returns the speeds of the members that train after this share of the run."""
         absences = [(0.0, end) for end in self.late] or [(s, s + AWAY_SHARE) for s in self.away]

@@ -145,7 +145,7 @@ def play(
     """Runs the cell from the first trainer's weights. Returns its figures and its final model."""
     members = [_member(cell, spec, i, trainer) for i, trainer in enumerate(trainers)]
     names = [member.name for member in members]
-    run_s = cell.steps * STEP_S * cell.slowness * (1 + cell.overhead)
+    run_s = cell.run_s
     no_grace = patch.object(timing.AdaptiveTiming, "grace_until", lambda own, *_: own.node.now)
     with (
         tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,

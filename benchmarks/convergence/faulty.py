@@ -52,8 +52,8 @@ WINDOWS = 64
 
 _INTRODUCTION = """# Faulty members
 
-Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage on a
-virtual clock, a Llama of 0.18 M parameters, and the defaults of a new run.
+Made by `python -m benchmarks.convergence.faulty`: the daemon's core, handlers and storage,
+simulated on a virtual clock, a Llama of 0.18 M parameters, and the defaults of a new run.
 Unless the group says otherwise, a step takes 1 s, and a run 150 s, or 100 s with 8 members.
 
 Loss is in held-out nats per byte of the King James Bible, and is compared with the first row of its

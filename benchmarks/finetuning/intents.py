@@ -9,9 +9,10 @@ the test set: 770 rows, ten of each intent. An answer is right if greedy decodin
 and then ends. All arms have the same examples and an adapter of the same shape. The base is in
 bf16, or with `--float32` in the type that a CPU without bf16 computes three times as fast.
 
-A swarm has the spec that `p2pdiloco new` writes, and the speeds and links of a cell of
-`benchmarks.worth`, on the virtual clock. Its time runs until a member has the final model, and is
-given as a share of its fastest member's time for the epoch at the spec's whole batch.
+A swarm is simulated. It has the spec that `p2pdiloco new` writes, and the relative speeds and the
+uplinks of a cell of `benchmarks.worth`. The virtual clock charges its fastest member what an update
+is measured to cost here, and the links the adapter's own bytes. Merges cost no processor time. Its
+time runs from the first step until a member has the final model.
 A command runs one arm, and stores it. To tune `SFTTrainer`, run it with several settings.
 """
 
@@ -19,7 +20,7 @@ import argparse
 import csv
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -33,11 +34,12 @@ from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, BATCH_SIZE, Adap
 from benchmarks.convergence.adapter_runs import play
 from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.sft_baseline import epoch_trainer
-from benchmarks.finetuning.worth_runs import payload_scale
+from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.validation import Validation
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -87,27 +89,29 @@ def score(model: torch.nn.Module, examples: Sequence[Example]) -> dict[str, Any]
 
 def report(stored: Mapping[str, Any]) -> str:
     rows = [
-        (name, f"{a['time']:.3f}", a["loss"], accuracy, a["precision"], a["commit"])
+        (name, a.get("simulated_s", ""), a["loss"], accuracy, a["precision"], a["commit"])
         for name, a in sorted(stored.items())
         for accuracy in [f"{a['right'] / a['tested']:.1%}"]
     ]
     chance = ("chance", "", "", f"{1 / NUM_INTENTS:.1%}", "", "")
-    return table(("arm", "time", "test loss", "accuracy", "base", "commit"), [*rows, chance])
+    columns = ("arm", "simulated seconds", "test loss", "accuracy", "base", "commit")
+    return table(columns, [*rows, chance])
 
 
 def _swarm(
     spec: RunSpec, run: Path, precision: Precision, cell: AdapterCell, num_rows: int
 ) -> dict[str, Any]:
-    fit = Fit(precision, BATCH_SIZE)
-    tasks = [ChatTask(spec, RunFiles.in_directory(run)) for _ in cell.speeds]
-    trainers = [t.trainer(t.model(precision), f"m{i}", "cpu", fit) for i, t in enumerate(tasks)]
-    for trainer in trainers:
-        trainer.model.set_attn_implementation(ATTENTION)
+    def trainer_of(name: str) -> InnerLoop:
+        task = ChatTask(spec, RunFiles.in_directory(run))
+        return task.trainer(task.model(precision), name, "cpu", whole_updates(spec, precision))
+
+    cost = measured_cost(trainer_of("timed"))
+    trainers = [trainer_of(f"m{i}") for i in range(len(cell.speeds))]
     set_weights(model := trainers[0].model, spec, genesis_anchors(run, spec))
-    cell = replace(cell, steps=round(num_rows / BATCH_SIZE / cell.limit))
-    facts, anchors = play(cell, spec, trainers, payload_scale(spec))
+    cell = replace(charging(cell, spec, cost), steps=round(num_rows / BATCH_SIZE / cell.limit))
+    facts, anchors = play(cell, spec, trainers, payload_scale=1.0)
     set_weights(model, spec, anchors)
-    facts["time"] = facts["time_share"] * cell.steps * BATCH_SIZE / num_rows
+    facts |= {"simulated_s": round(facts["time_share"] * cell.run_s), "cost": asdict(cost)}
     return facts | score(model, _test_examples(spec, run))
 
 
@@ -117,7 +121,7 @@ def _sft(
     trainer = epoch_trainer(spec, run, rate, int(batch_size), bf16=precision == "bf16")
     trainer.model.set_attn_implementation(ATTENTION)
     trainer.train()
-    return {"time": 1.0} | score(trainer.model, _test_examples(spec, run))
+    return score(trainer.model, _test_examples(spec, run))
 
 
 def _test_examples(spec: RunSpec, run: Path) -> list[Example]:

@@ -9,8 +9,9 @@ at random. SmolLM2-135M-Instruct makes one epoch of 385 pairs of the training se
 The preference accuracy is TRL's: the share of pairs whose right label has gained more on the
 untrained model than the wrong one. "Likelier" is the share in which it has the higher probability.
 
-The swarm has the spec that `p2pdiloco new` writes, and two equal members at 20 Mbit/s on the
-virtual clock. The rate of `DPOTrainer` is tuned on the test pairs, which favours it.
+The swarm has the spec that `p2pdiloco new` writes, and two equal members at 20 Mbit/s. It is
+simulated: the virtual clock charges what an update is measured to cost here. The rate of
+`DPOTrainer` is tuned on the test pairs, which favours it.
 """
 
 import argparse
@@ -18,6 +19,7 @@ import csv
 import json
 import random
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -33,6 +35,7 @@ from benchmarks.convergence.adapter_runs import play
 from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.dpo_baseline import dpo_trainer
 from benchmarks.finetuning.intents import ATTENTION, SYSTEM
+from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.validation import Validation
@@ -97,14 +100,15 @@ def _log_odds(task: DpoTask, model: PreTrainedModel, pairs: Sequence[Example]) -
 
 def _swarm(task: DpoTask, num_pairs: int) -> Arm:
     spec = task.spec
-    cell = AdapterCell(speeds=(1.0, 1.0), steps=round(num_pairs / BATCH_SIZE / 2), slowness=6)
-    trainers = [task.trainer(task.model(FIT.precision), f"m{i}", "cpu", FIT) for i in range(2)]
-    for trainer in trainers:
-        trainer.model.set_attn_implementation(ATTENTION)
+    fit = whole_updates(spec, FIT.precision)
+    cost = measured_cost(task.trainer(task.model(fit.precision), "timed", "cpu", fit))
+    pair = AdapterCell(speeds=(1.0, 1.0), steps=round(num_pairs / BATCH_SIZE / 2))
+    trainers = [task.trainer(task.model(fit.precision), f"m{i}", "cpu", fit) for i in range(2)]
     set_weights(model := trainers[0].model, spec, genesis_anchors(task.files.root.parent, spec))
-    facts, anchors = play(cell, spec, trainers, 1.0)
+    facts, anchors = play(charging(pair, spec, cost), spec, trainers, 1.0)
     set_weights(model, spec, anchors)
     facts["pairs"] = spec.inner.step_examples * sum(each.num_steps for each in trainers)
+    facts["cost"] = asdict(cost)
     return f"two members, seed {spec.seed}", model, facts
 
 

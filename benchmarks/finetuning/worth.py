@@ -9,8 +9,9 @@ The spec is what `p2pdiloco new` writes, with an end in tokens. A command runs o
 it, unless it is stored already:
 
     alone     one machine with our inner loop and linear decay; the best try of each --time counts
-    virtual   the swarm on the virtual clock: a step takes 1 s, all five uplinks have 20 Mbit/s, and
-              payloads weigh as much as for an adapter of 21 M values
+    virtual   the swarm, simulated: an update is charged what it is measured to cost here. In the
+              time of a step, each of the five uplinks carries 20 Mbit, and payloads weigh as much
+              as for an adapter of 21 M values
     daemons   real daemons in network namespaces, which needs root and two idle cores: a step takes
               --step-s, and the uplinks carry as many bits for each adapter value and step
 

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -12,8 +12,10 @@ from transformers import AutoTokenizer, PreTrainedModel
 
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, REAL_VALUES, STEP_S
 from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end, with_settings
+from benchmarks.finetuning.update_cost import measured_cost, whole_updates
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.evaluate import total_loss
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
@@ -72,29 +74,31 @@ class Job:
 
     def virtual(self, draft: RunSpec) -> tuple[RunSpec, dict[str, Any]]:
         spec = _build(draft, directory := self.scratch / "first").spec
-        trainers = {}
-        for name, precision in zip(MEMBERS, self.precisions, strict=False):
-            task, fit = _task(spec, directory), replace(FIT, precision=precision)
-            trainers[name] = task.trainer(task.model(precision), name, "cpu", fit)
+        cost = measured_cost(_trainer(spec, directory, "timed", FIT.precision))
+        trainers = {
+            name: _trainer(spec, directory, name, precision)
+            for name, precision in zip(MEMBERS, self.precisions, strict=False)
+        }
         nodes = VirtualSwarm(
             self.scratch / "members", spec, genesis_anchors(directory, spec), spec.seed
         )
         nodes.network.payload_scale = scale = payload_scale(spec)
-        uplink, anchors = CELL.uplink_mbit_s, list[Vector]()
-        step_s = STEP_S / spec.inner.batch_steps
+        batch_s = spec.inner.batch_steps * cost.mean_step_s(spec.inner.batch_steps)
+        first_peer = Member(FIRST_PEER, None, uplink_mbit_s=CELL.uplink_mbit_s * STEP_S / batch_s)
+        charged = replace(first_peer, step_s=cost.step_s, overhead_s=cost.overhead_s)
+        members = [replace(charged, name=name, trainer=each) for name, each in trainers.items()]
+        anchors = list[Vector]()
 
         async def scenario() -> dict[str, Any]:
-            nodes.start(
-                *(Member(n, each, step_s, uplink_mbit_s=uplink) for n, each in trainers.items()),
-                Member(FIRST_PEER, None, uplink_mbit_s=uplink),
-            )
-            facts = await until_the_end(nodes, MEMBERS[0], self.workload.steps * STEP_S)
+            nodes.start(*members, first_peer)
+            facts = await until_the_end(nodes, MEMBERS[0], self.workload.steps * batch_s)
             anchors.extend(each.copy() for each in nodes.anchors(MEMBERS[0]))
             return facts
 
         with patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / scale):
             facts = nodes.play(scenario)
         steps = [each.num_steps for each in trainers.values()]
+        facts["cost"] = asdict(cost)
         if set(self.precisions) == {"4bit"}:
             facts["loss_in_4_bits"] = loss_of(spec, directory, anchors, "4bit")
         return spec, {"loss": loss_of(spec, directory, anchors), **facts, "steps": steps}
@@ -157,6 +161,11 @@ def _task(spec: RunSpec, directory: Path) -> TextTask:
     task = open_task(spec, RunFiles.in_directory(directory))
     assert isinstance(task, TextTask)
     return task
+
+
+def _trainer(spec: RunSpec, directory: Path, name: str, precision: Precision) -> InnerLoop:
+    task = _task(spec, directory)
+    return task.trainer(task.model(precision), name, "cpu", whole_updates(spec, precision))
 
 
 def _loss(task: TextTask, model: PreTrainedModel) -> float:

@@ -279,7 +279,7 @@ def main() -> None:
     heads = ("one member", "four", "ratio", "their step", "members per merge", "values in a merge")
     text = (
         "# Rollouts over home links\n\nTrained samples per hour, with updates of 18 M values on"
-        " 10 Mbit/s, in virtual time (`benchmarks/rl/links.py` says how)."
+        " 10 Mbit/s, in simulated time (`benchmarks/rl/links.py` says how)."
         " It does not show what is learnt from a sample.\n\n"
     )
     write(arguments.results, results, text + table(("arm", *heads), rows), {"arms": ARMS})
