@@ -47,7 +47,8 @@ from p2pdiloco_daemon.cli.drafting.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs
-from p2pdiloco_daemon.preflight.prospects import card_step_s
+from p2pdiloco_daemon.preflight.pace import pace_of
+from p2pdiloco_daemon.preflight.prospects import card_overhead_s, card_step_s
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -70,12 +71,15 @@ def batch_factors(spec: RunSpec, data: DataFacts) -> dict[str, int]:
     assert spec.genesis and spec.footprint
     size = spec.genesis.num_parameters + spec.footprint.num_frozen_parameters
     steps_per_epoch = data.num_examples / spec.inner.batch_size
-    step_s = card_step_s(size, round(data.num_tokens / steps_per_epoch))
-    runs_s = {
-        f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * steps_per_epoch * step_s / MEMBERS,
-        "an hour": 3600.0,
+    overhead_s = card_overhead_s(spec)
+    step_s = card_step_s(size, round(data.num_tokens / steps_per_epoch), overhead_s)
+    pace = pace_of(spec, step_s, overhead_s, data.num_targets / steps_per_epoch, MEMBERS)
+    epoch_s = steps_per_epoch * pace.step_s / MEMBERS
+    runs_s = {f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * epoch_s, "an hour": 3600.0}
+    costs = {
+        name: merge_costs(spec, pace.step_s, run_s, [UPLINK_MBIT], pace.least_steps)[0]
+        for name, run_s in runs_s.items()
     }
-    costs = {name: merge_costs(spec, step_s, s, [UPLINK_MBIT])[0] for name, s in runs_s.items()}
     return {name: max(1, c.batch_factor // spec.inner.batch_steps) for name, c in costs.items()}
 
 

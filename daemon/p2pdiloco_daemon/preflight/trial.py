@@ -329,16 +329,20 @@ def _take_step(
     device = measure_device(spec, room.device, threads=1)
     if model.device.type != "cpu":  # a member plans before it loads
         device = replace(device, free_bytes=device.free_bytes + model.get_memory_footprint())
-    fit = plan_fit(spec, device, wanted)
+    fit = plan_fit(built.spec, device, wanted)
+    task = open_task(spec, files)
     trainer: LocalModel
     if spec.traits.rolls_out or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
     else:
-        trainer = open_task(spec, files).trainer(model, "check", room.device, fit)
+        trainer = task.trainer(model, "check", room.device, fit)
     if spec.traits.has_sequences:
         head_of(model)  # its first call makes a pass, which is no part of a step
     clock, losses = time.process_time if on_cpu else time.perf_counter, list[float]()
+    overhead_s = 0.0
+    if inner.critical_steps and isinstance(trainer, InnerLoop):
+        overhead_s = trainer.measure_overhead_s(clock, task.prefix_tokens() if built.data else 0)
     while len(losses) < (1 if on_cpu else 2):
         started, may_overflow = clock(), trainer.loss_scale > 1
         result = trainer.step()
@@ -348,9 +352,8 @@ def _take_step(
             raise NotFiniteError(
                 f"the first step's gradient is not finite (loss {result.loss:.3g})"
             )
-    sample_s, overhead_s = clock() - started, 0.0
-    if inner.critical_steps and isinstance(trainer, InnerLoop):
-        overhead_s = min(sample_s, trainer.measure_overhead_s(clock))
+    sample_s = clock() - started
+    overhead_s = min(overhead_s, sample_s)
     return report.StepFacts(
         loss=losses[0],
         step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / size,
