@@ -7,10 +7,11 @@ Views are not counted, and attention counts as one operation, as on a recent car
 
 The batch and the fit are planned for the real SmolLM2-135M on a card with 24 GB, in a swarm of four
 such cards at 20 Mbit/s. `check`'s estimate for a gaming card is the step time, from which the plan
-takes the period. The batch also depends on the run's length, so there are two.
+takes the period. The batch also depends on the run's length, so there are two, beside the
+spec's own batch.
 
 The steps are counted on a model with the same layers and vocabulary, but a width of 16. That
-changes no count. The time of a GPU is not measured.
+changes no count, since its passes are laid out as for the real width. The time of a GPU is not measured.
 
 `trl.SFTTrainer` has its default batch, precision and checkpointing. accelerate does not know the
 stand-in, so its batches and its loss are driven from here.
@@ -24,6 +25,7 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
@@ -31,6 +33,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from benchmarks.harness import stand_in_device
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger, imitating
+from p2pdiloco.learn import layout
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.devices import AMPERE
@@ -57,6 +60,7 @@ CARD = Device(free_bytes=23 * 10**9, fastest="bf16", traits=AMPERE)
 UPLINK_MBIT = 20
 EXAMPLES_MIN = 32
 """So many are counted in each case, or one step if that has more."""
+REAL_WIDTH = 576
 NARROW = {
     "hidden_size": 16,
     "intermediate_size": 16,
@@ -96,11 +100,12 @@ def count_ours(task: ChatTask, fit: Fit, batch_factor: int, ledger: Ledger) -> d
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     loop = InnerLoop(model, task.batches("node"), spec.inner, fragments, DEVICE, fit=fit)
     loop.step()  # makes the optimizer's state
-    assert loop._packs  # probes the model, once in a learner's life
+    assert loop._packs and not loop.remarks  # probes the model, once in a learner's life
     loop.steer(1.0, batch_factor * spec.inner.batch_steps)
     batch_size = batch_factor * spec.inner.batch_size
     num_steps = -(-EXAMPLES_MIN // batch_size)
-    with ledger.recording() as events:
+    real_keys = layout.KEYS_PER_HIDDEN * REAL_WIDTH // NARROW["hidden_size"]
+    with patch.object(layout, "KEYS_PER_HIDDEN", real_keys), ledger.recording() as events:
         num_tokens = sum(loop.step().tokens for _ in range(num_steps))
     return _figures(events, num_steps, num_tokens, batch_size) | {"fit": asdict(loop.fit)}
 
@@ -190,7 +195,7 @@ def main() -> None:
             cases = {"its defaults": count_sft(task, Path(work), ledger)}
         else:
             fit = plan_fit(built.spec, CARD, Preferences())
-            factors = batch_factors(built.spec, built.data)
+            factors = {"the spec's batch": 1} | batch_factors(built.spec, built.data)
             cases = {name: count_ours(task, fit, n, ledger) for name, n in factors.items()}
     found = read_json(OUTPUT) | {arguments.subject: cases}
     settings = {"card": CARD, "uplink_mbit": UPLINK_MBIT, "narrow": NARROW, "inner": draft.inner}

@@ -141,9 +141,10 @@ def test_the_gradient_does_not_depend_on_the_micro_batches(fit: Fit) -> None:
 
 def short_of_memory(rows_max: int) -> PreTrainedModel:
     """Its backward pass fails half way, as a real allocation does."""
+    longest = max(len(example.tokens) - 1 for example in EXAMPLES)
 
     def allocate(_module: object, _inputs: object, gradients: tuple[torch.Tensor]) -> None:
-        if len(gradients[0]) > rows_max:
+        if gradients[0].shape[:2].numel() > rows_max * longest:
             torch.empty(1 << 60)
 
     model = tiny_model()
