@@ -11,7 +11,8 @@ takes the period. The batch also depends on the run's length, so there are two, 
 spec's own batch.
 
 The steps are counted on a model with the same layers and vocabulary, but a width of 16. That
-changes no count, since its passes are laid out as for the real width. The time of a GPU is not measured.
+changes no count, since its passes are laid out as for the real width. The time of a GPU is not
+measured.
 
 `trl.SFTTrainer` has its default batch, precision and checkpointing. accelerate does not know the
 stand-in, so its batches and its loss are driven from here.
