@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from benchmarks.harness import delay_line
-from p2pdiloco_daemon.demo.forked_command import enter_network
+from p2pdiloco_daemon.system.processes.forked_command import enter_network
 
 T = TypeVar("T")
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from benchmarks.harness import no_public_relays  # noqa: F401
-from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.demo.processes import supervisor_pipe
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.forked_command import written_order
 from p2pdiloco_daemon.system.processes.forkserver import (
     Forkserver,
     adopt_orphans,

@@ -20,7 +20,7 @@ from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.steering import decay_at
-from p2pdiloco_daemon.demo.forked_command import enter_network
+from p2pdiloco_daemon.system.processes.forked_command import enter_network
 
 Train: TypeAlias = Callable[[int, Probe], AbstractContextManager[Vector]]
 """Trains the peer of a rank from the probe's start, yields its travel, and stays reachable."""

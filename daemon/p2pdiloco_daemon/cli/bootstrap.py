@@ -4,11 +4,11 @@ import argparse
 import asyncio
 import gc
 import logging
+import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -62,7 +62,7 @@ from p2pdiloco_daemon.storage.join_options import (
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file
-from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
 
@@ -192,13 +192,16 @@ def opened_run(
     owner: Identity,
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
+    get_forkserver: GetForkserver | None = None,
 ) -> Iterator["FirstPeerOptions"]:
     """Locks the directory, and checks and signs the run unless it has started. `arguments` get the
-    options of the last start. The forecast is for a group of `num_members`."""
+    options of the last start. The forecast is for a group of `num_members`. Without the
+    caller's forkserver, the check gets one that ends with it."""
     directory: Path = arguments.dir
     if not is_in_use(directory):  # else the lock tells more than a port that is taken
         _settle_options(arguments)
-    with lock_after_commands(directory):
+    with lock_after_commands(directory) as lock:
+        os.register_at_fork(after_in_child=lock.close)  # or a child would hold it after a kill
         if arguments.supervisor_fd is None:  # A supervisor keeps the output by itself.
             open_log_file(directory)
         started, written = read_signed_spec(directory), draft
@@ -210,12 +213,12 @@ def opened_run(
             doing = "checking the run and making its first weights ..."
         say(doing, file=sys.stderr)
         base = arguments.file.absolute().parent
-        # The check and this peer both need torch. Before the fork, one import serves both.
-        import_module("torch")
-        with running_forkserver(preloaded=()) as forkserver:  # a demo's peer has the imports
+        with ExitStack() as stack:
+            if get_forkserver is None:
+                get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
             show = partial(_show, draft, num_members)
             signed = prepare_run(
-                draft, owner, directory, base, show, forkserver, num_members, hardware
+                draft, owner, directory, base, show, get_forkserver(), num_members, hardware
             )
         _show_code(signed.spec, base)
         with logging_store_errors():

@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import tempfile
-from importlib import import_module
 from pathlib import Path
 from typing import get_args
 
@@ -45,6 +44,7 @@ from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_prob
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
+from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 
@@ -153,7 +153,7 @@ def run(arguments: argparse.Namespace) -> int:
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # as `join` has it
     try:
         # The nodes and the final evaluation need torch. Before the fork, one import serves all.
-        import_module("torch")
+        import_lasting("torch")
         with running_forkserver(COMMANDS) as forkserver:
             options = DemoOptions(
                 spec_file=work / _SPEC_FILE,

@@ -12,7 +12,6 @@ import os
 import signal
 import sys
 from collections.abc import Collection, Sequence
-from importlib import import_module
 from importlib.metadata import version
 from itertools import takewhile
 from pathlib import Path
@@ -22,6 +21,7 @@ from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.help_pages import PROGRAM_USAGE, all_commands, short_help, usage_of
 from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.libraries import erase_finished_bars, keep_no_kernels
 from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
@@ -162,7 +162,7 @@ def build_parser(load: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
     )
     for name in COMMANDS:
         if name in load:
-            import_module(f"p2pdiloco_daemon.cli.{name}").add_parser(commands)
+            import_lasting(f"p2pdiloco_daemon.cli.{name}").add_parser(commands)
         else:
             commands.add_parser(name)
         commands.choices[name].usage = usage_of(name)

@@ -38,6 +38,7 @@ from p2pdiloco_daemon.cli.options.settings import (
     with_settings,
 )
 from p2pdiloco_daemon.first_peer.run_file import owner_key_path
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
 
 SET_BY_OPTIONS = "# Set by options: "
@@ -215,7 +216,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def described_draft(
-    arguments: argparse.Namespace, *, insists: bool = False
+    arguments: argparse.Namespace,
+    *,
+    insists: bool = False,
+    get_forkserver: GetForkserver = no_forkserver,
 ) -> tuple[RunSpec, list[str]]:
     """Returns the draft for `arguments.file` that the options of `add_draft_options` describe,
     and notes on what was chosen for the owner. If it `insists`, unclear columns are asked for."""
@@ -243,7 +247,7 @@ def described_draft(
         )
     if not os.path.lexists(arguments.file):  # `train` also asks what an existing file should say
         draft, columns = _with_columns(draft, arguments.file.parent, settings, insists)
-        draft, chosen = fitted(draft, arguments.file.parent, settings)
+        draft, chosen = fitted(draft, arguments.file.parent, settings, get_forkserver)
         notes += columns + chosen
     if "inner.learning_rate" in settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")

@@ -1,6 +1,7 @@
 """`p2pdiloco train`: the owner's whole job, from the spec to the exported model.
 
-`new` and `bootstrap` run in this process, and `join` and `export` as its children.
+`new` and `bootstrap` run in this process, and `join` and `export` as its children. One forkserver
+starts all children, so torch and transformers are imported once.
 """
 
 import argparse
@@ -30,6 +31,11 @@ from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE
 from p2pdiloco_daemon.preflight.launch import Hardware, require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
+from p2pdiloco_daemon.system.processes.forkserver import (
+    COMMANDS,
+    GetForkserver,
+    forkserver_on_demand,
+)
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option, say, warn
 
@@ -38,6 +44,9 @@ if TYPE_CHECKING:
 
 INVITES_MAX = 16
 """More would scroll out of a terminal. `p2pdiloco invite` makes any number."""
+
+_PEER_MODULE = "p2pdiloco_daemon.first_peer.app"
+"""Brings torch and hivemind, which this process and its node both need."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -115,7 +124,12 @@ def run(arguments: argparse.Namespace) -> int:
         from p2pdiloco_daemon.export.push import require_account
 
         require_account(arguments.push)
-    arguments.file = spec_file_for(arguments)
+    with forkserver_on_demand(_PEER_MODULE, COMMANDS) as get_forkserver:
+        return _train(arguments, get_forkserver)
+
+
+def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
+    arguments.file = spec_file_for(arguments, get_forkserver)
     draft = read_spec_file(arguments.file)
     if draft.model.module:
         raise UserError(f"{arguments.file} is a script's run; `p2pdiloco.attach` trains it")
@@ -132,6 +146,7 @@ def run(arguments: argparse.Namespace) -> int:
         out=arguments.out,
         gguf=arguments.gguf,
         repository=arguments.push,
+        get_forkserver=get_forkserver,
     )
     export.require_place()
     if changed := changed_data(arguments.file, draft, arguments.dir):
@@ -140,7 +155,7 @@ def run(arguments: argparse.Namespace) -> int:
             "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
         )
     with suppress(KeyboardInterrupt):
-        _serve(arguments, draft, owner, export)
+        _serve(arguments, draft, owner, export, get_forkserver)
     if export.exit_code is None:
         say("stopped before the export; type the same command again to resume", file=sys.stderr)
         return 130
@@ -148,14 +163,20 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _serve(
-    arguments: argparse.Namespace, draft: RunSpec, owner: Identity, export: FinalExport
+    arguments: argparse.Namespace,
+    draft: RunSpec,
+    owner: Identity,
+    export: FinalExport,
+    get_forkserver: GetForkserver,
 ) -> None:
     num_members = 1 + max(1, len(arguments.invite), (arguments.wait_for or draft.sync.wait_for) - 1)
     precision = None if arguments.precision == "auto" else arguments.precision
     hardware = Hardware(device=_device_in(arguments), precision=precision)
-    with bootstrap.opened_run(arguments, draft, owner, num_members, hardware) as options:
+    opening = bootstrap.opened_run(arguments, draft, owner, num_members, hardware, get_forkserver)
+    with opening as options:
+        forkserver = get_forkserver()
         if export.gguf:
-            require_gguf(options.directory)
+            require_gguf(options.directory, forkserver)
         if export.repository:
             from p2pdiloco_daemon.export.push import require_repository
 
@@ -168,7 +189,9 @@ def _serve(
 
         asked = _asked_of_node(arguments)
         words = [f"--dir={directory}", *asked, *_node_words(arguments, spec)]
-        part = OwnPart(directory, words, export.write, stays=arguments.stay, insists=bool(asked))
+        part = OwnPart(
+            directory, words, forkserver, export.write, stays=arguments.stay, insists=bool(asked)
+        )
         if spec.end_tokens is None:
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         invitees = _invitees(arguments.invite, options)

@@ -25,7 +25,8 @@ from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import call_in_child
-from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.forked_command import start_command
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver, GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
 from p2pdiloco_daemon.system.terminal import is_brief, say
 from p2pdiloco_daemon.system.waiting import first_of
@@ -59,6 +60,7 @@ class FinalExport:
     repository: str | None = None
     device: str = "auto"
     """Where the export evaluates a model that has no stored loss."""
+    get_forkserver: GetForkserver = no_forkserver
     exit_code: int | None = None
     """None until it has ended."""
 
@@ -90,7 +92,7 @@ class FinalExport:
         if is_brief():
             options.append(TERSE_FLAG)
         failed = "the model is not exported, but kept"
-        if await _export(model.folder, options):
+        if await _export(model.folder, options, self.get_forkserver()):
             failed = await self._pass_on(model, options)
         self.exit_code = 1 if failed else 0
         if failed:
@@ -103,7 +105,7 @@ class FinalExport:
         folders, failed = [model.folder], []
         if self.gguf:
             folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
-            if await _export(folder, [*options, f"--gguf={self.gguf}"]):
+            if await _export(folder, [*options, f"--gguf={self.gguf}"], self.get_forkserver()):
                 folders.insert(0, folder)  # the card that is uploaded last stays
             else:
                 failed.append("converted to GGUF")
@@ -162,20 +164,20 @@ class FinalExport:
         return self.directory / EXPORTED_FILE
 
 
-async def _export(folder: Path, options: list[str]) -> bool:
+async def _export(folder: Path, options: list[str], forkserver: Forkserver | None) -> bool:
     """Writes the folder once. An export that fails in its evaluation has written everything."""
     if not await asyncio.to_thread(_is_free, folder):
         return True
     with queuing_children():
-        code = await _call(cli_command("export", *options, "--", str(folder)))
+        code = await _call(["export", *options, "--", str(folder)], forkserver)
     return not code or await asyncio.to_thread(_is_written, str(folder))
 
 
-async def _call(command: list[str]) -> int:
+async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
     """Runs `export`, whose last word is its directory."""
-    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
+    child = await start_command(arguments, forkserver)
     try:
-        await first_of(child.wait(), _until_score_hangs(child.pid, command[-1]))
+        await first_of(child.wait(), _until_score_hangs(child.pid, arguments[-1]))
     finally:
         if child.returncode is None:
             child.kill()  # the next export removes what it leaves

@@ -33,6 +33,7 @@ from p2pdiloco_daemon.cli.runs.tries import directory_for
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.first_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import say
 
 STEM_CHARS_MAX = 40
@@ -46,7 +47,9 @@ _SUBJECT = re.compile(
 _END_OPTIONS = {"end_tokens": "end.tokens", "epochs": "end.epochs"}
 
 
-def spec_file_for(arguments: argparse.Namespace) -> Path:
+def spec_file_for(
+    arguments: argparse.Namespace, get_forkserver: GetForkserver = no_forkserver
+) -> Path:
     """Returns the first of NAME.toml, NAME-2.toml ... that is missing or describes this run. NAME
     is that of the file that was named, or else that of the data. Raises UserError."""
     named: Path | None = arguments.file
@@ -69,7 +72,7 @@ def spec_file_for(arguments: argparse.Namespace) -> Path:
             return path
         say(f"{path} {reason}, and is left alone")
     options = [*settings_in(arguments), *(["end.epochs"] if arguments.epochs else [])]
-    return _written(path, *_draft(path, arguments), options)
+    return _written(path, *_draft(path, arguments, get_forkserver), options)
 
 
 def _tuned_file(file: Path, arguments: argparse.Namespace) -> Path:
@@ -123,7 +126,9 @@ def _describes_a_run(arguments: argparse.Namespace) -> bool:
     return any(vars(arguments)[name] != unset[name] for name in unset.keys() - tuning)
 
 
-def _draft(path: Path, arguments: argparse.Namespace) -> tuple[RunSpec, list[str]]:
+def _draft(
+    path: Path, arguments: argparse.Namespace, get_forkserver: GetForkserver = no_forkserver
+) -> tuple[RunSpec, list[str]]:
     """Unlike in `new`, a pretrained model gets an adapter by default, and a new one an end."""
     options = argparse.Namespace(**vars(arguments) | {"file": path})
     if options.model:
@@ -134,7 +139,7 @@ def _draft(path: Path, arguments: argparse.Namespace) -> tuple[RunSpec, list[str
         options.epochs = FINE_TUNING_EPOCHS
     if options.model and not (options.data or options.code or options.prompts):
         raise UserError("--model needs --data: the files or the dataset to learn from")
-    return described_draft(options, insists=True)
+    return described_draft(options, insists=True, get_forkserver=get_forkserver)
 
 
 def _names_an_end(arguments: argparse.Namespace) -> bool:

@@ -7,7 +7,6 @@ the supervisor's pipe, and shuts down cleanly when that closes, even after a `ki
 import asyncio
 import contextlib
 import functools
-import logging
 import os
 import signal
 import socket
@@ -18,12 +17,10 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
-from p2pdiloco_daemon.demo.forked_command import written_order
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
-from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, Event, cli_command, parse_line
+from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, Event, parse_line
+from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
-
-logger = logging.getLogger(__name__)
 
 BOOTSTRAP_TIMEOUT_S = 600.0
 """Importing torch, making the first weights and starting a host take 10 s; on a machine with six
@@ -31,8 +28,6 @@ times more to do than cores, and from a cold disk, over two minutes."""
 
 STOP_TIMEOUT_S = 10.0
 """The time that a node has to leave before it is killed."""
-
-_FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,23 +144,14 @@ async def _start(
     """Starts `p2pdiloco ARGUMENTS`. Its stderr goes to the log, and by default its stdout too."""
     log.parent.mkdir(parents=True, exist_ok=True)
     with log.open("ab") as stderr:
-        output, pipe = (stdout or stderr).fileno(), supervisor_pipe()
-        if home.forkserver:
-            try:
-                with written_order(arguments, home.network, os.environ) as order:
-                    fds = (order.fileno(), output, pipe)
-                    return await home.forkserver.fork(_FORKED_MODULE, stderr.fileno(), fds)
-            except OSError as error:
-                logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
-        return await asyncio.create_subprocess_exec(
-            *home.prefix,
-            *cli_command(*arguments, "--supervisor-fd", str(pipe)),
-            pass_fds=(pipe,),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=output,
-            stderr=stderr,
-            start_new_session=True,
-            env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        return await start_command(
+            arguments,
+            home.forkserver,
+            stdout_fd=(stdout or stderr).fileno(),
+            stderr_fd=stderr.fileno(),
+            supervisor_fd=supervisor_pipe(),
+            network=home.network,
+            prefix=home.prefix,
         )
 
 

@@ -4,6 +4,8 @@ import asyncio
 import json
 import logging
 import re
+import socket
+from asyncio.subprocess import Process
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,13 +18,22 @@ from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.log_file import write_to_log_file
-from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
+from p2pdiloco_daemon.system.processes.command import (
+    EVENTS_FLAG,
+    LINE_BYTES_MAX,
+    CommandOutput,
+    Event,
+)
+from p2pdiloco_daemon.system.processes.forked_command import start_command
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
 
 LEAVE_S = 10.0
 """The time within which a node exits, also one whose supervisor was killed."""
 RESTARTS_MAX = 3
 """A node that is killed more often than this probably runs out of memory each time."""
 POLL_S = 0.1
+DRAIN_S = 0.1
+"""The wait for the end of its output, which a killed node's children may hold open."""
 
 _WORTH_SHOWING = re.compile(
     r"(?:[\d:]{8} INFO )?((?:as at the last start:|the status page is at|the learner computes) .*)"
@@ -35,6 +46,7 @@ async def run_own_node(
     peer: FirstPeer,
     directory: Path,
     words: Sequence[str],
+    forkserver: Forkserver | None,
     on_news: Callable[[NodeNews], object] = lambda _: None,
 ) -> str | None:
     """Runs `join` with the options `words` until it exits, and stops it when cancelled.
@@ -43,20 +55,16 @@ async def run_own_node(
     """
     if not await _is_vacated(directory):
         return f"another process runs the node in {directory}"
-    on_event = partial(_take_event, asyncio.get_running_loop(), on_news)
     for _ in range(1 + RESTARTS_MAX):
-        command = cli_command("join", await asyncio.to_thread(_invite, peer), *words)
+        arguments = ["join", await asyncio.to_thread(_invite, peer), *words, EVENTS_FLAG]
+        output = CommandOutput(_show_line, partial(_take_event, on_news))
         try:
-            node = SupervisedCommand(command, _show_line, on_event, has_own_session=True)
+            code = await _run_supervised(arguments, forkserver, output)
         except OSError as error:
             return f"its node cannot be started: {error}"
-        try:
-            code = await _exit_code(node)
-        finally:
-            await _stop(node)
         on_news(NodeNews())
         if code >= 0:
-            return (node.error or node.last_line) if code else None
+            return (output.error or output.last_line) if code else None
         logger.warning("this machine's node was killed by signal %d", -code)
     return "its node was killed again and again; `--memory` limits what it takes"
 
@@ -83,23 +91,47 @@ async def _is_vacated(directory: Path) -> bool:
     return False
 
 
-async def _exit_code(node: SupervisedCommand) -> int:
-    while (code := node.process.poll()) is None:  # noqa: ASYNC110 (a thread reaps it)
-        await asyncio.sleep(POLL_S)
-    return code
+async def _run_supervised(
+    arguments: Sequence[str], forkserver: Forkserver | None, output: CommandOutput
+) -> int:
+    """Returns the node's exit code. One socket carries its output, and closes however this process
+    ends, which tells the node to leave."""
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs:
+            fd = theirs.fileno()
+            node = await start_command(
+                arguments, forkserver, stdout_fd=fd, stderr_fd=fd, supervisor_fd=fd
+            )
+        reading = asyncio.create_task(_read(ours, output), name="output of the own node")
+        try:
+            return await node.wait()
+        finally:
+            try:
+                await _stop(node)
+                await asyncio.wait((reading,), timeout=DRAIN_S)
+            finally:
+                reading.cancel()
+                await asyncio.wait((reading,))
 
 
-async def _stop(node: SupervisedCommand) -> None:
+async def _read(source: socket.socket, output: CommandOutput) -> None:
+    source.setblocking(False)
+    while data := await asyncio.get_running_loop().sock_recv(source, LINE_BYTES_MAX):
+        output.feed(data)
+    output.feed_eof()
+
+
+async def _stop(node: Process | ForkedProcess) -> None:
     """Stops the node while the bootstrap peer can still hear it leave. A second Ctrl-C kills it."""
     try:
-        node.process.terminate()  # unlike the end of its pipe, this reaches one that is importing
-        with suppress(TimeoutError):
+        with suppress(ProcessLookupError, TimeoutError):
+            node.terminate()  # unlike the end of its socket, this reaches one that is importing
             async with asyncio.timeout(LEAVE_S):
-                await _exit_code(node)
+                await node.wait()
     finally:
-        node.process.kill()
-        node.release()
-    await asyncio.to_thread(node.drain, POLL_S)
+        with suppress(ProcessLookupError):
+            node.kill()
 
 
 def _show_line(line: str) -> None:
@@ -109,11 +141,8 @@ def _show_line(line: str) -> None:
         write_to_log_file(f"this machine's node: {line}")
 
 
-def _take_event(
-    loop: asyncio.AbstractEventLoop, on_news: Callable[[NodeNews], object], event: Event
-) -> None:
+def _take_event(on_news: Callable[[NodeNews], object], event: Event) -> None:
     if event.kind == "loss":
-        with suppress(RuntimeError):  # this thread has outlived the loop
-            loop.call_soon_threadsafe(on_news, NodeNews(*json.loads(event.text)))
+        on_news(NodeNews(*json.loads(event.text)))
     elif event.kind == "warning":
         logger.warning("this machine's node: %s", event.text)

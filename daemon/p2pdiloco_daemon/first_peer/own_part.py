@@ -18,6 +18,7 @@ from p2pdiloco_daemon.first_peer.own_node import run_own_node
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.waiting import first_of
 
 FAREWELL_S = 20.0
@@ -34,6 +35,7 @@ class OwnPart:
 
     directory: Path
     words: Sequence[str]
+    forkserver: Forkserver | None
     export: Callable[[bool], Awaitable[None]]
     """Takes whether it may evaluate. Where the bootstrap peer could not, it might hang too."""
     stays: bool
@@ -70,7 +72,7 @@ class OwnPart:
         def on_news(news: NodeNews) -> None:
             observer.own.take(news, observer.shell.node.strategy.tokens_merged)
 
-        problem = await run_own_node(peer, self.directory, self.words, on_news)
+        problem = await run_own_node(peer, self.directory, self.words, self.forkserver, on_news)
         if problem and self.insists:
             raise UserError(f"this machine cannot train: {problem}")
         if problem:
@@ -82,7 +84,7 @@ class OwnPart:
 
     async def _train_without_observer(self, peer: FirstPeer) -> bool:
         """Runs the node, and returns whether it has seen the run finish."""
-        if problem := await run_own_node(peer, self.directory, self.words):
+        if problem := await run_own_node(peer, self.directory, self.words, self.forkserver):
             raise UserError(
                 f"this machine can neither follow the run nor train in it: {problem}. "
                 "`p2pdiloco bootstrap` serves the run to others"

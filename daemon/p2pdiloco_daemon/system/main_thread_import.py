@@ -7,11 +7,12 @@ and the child spins forever in its first matrix product.
 """
 
 import asyncio
-import importlib
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
+
+from p2pdiloco_daemon.system.lasting_import import import_lasting
 
 T = TypeVar("T")
 
@@ -44,7 +45,7 @@ class MainThreadImport:
             loop.run_until_complete(either)
             if not working.done():
                 with _running_in_thread(loop):
-                    importlib.import_module(self._module)
+                    import_lasting(self._module)
                 self._finished.set()
             return loop.run_until_complete(working)
 

@@ -205,7 +205,7 @@ def test_the_trial_is_asked_for_the_hardware_of_the_node(
     options: str, expected: Hardware, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def opened_run(*arguments: object) -> None:
-        asked.append(arguments[-1])
+        asked.extend(each for each in arguments if isinstance(each, Hardware))
         raise KeyboardInterrupt
 
     asked: list[object] = []

@@ -208,9 +208,10 @@ def test_each_daemon_queues_from_its_first_word(held: Held, command: str) -> Non
 def test_the_child_that_exports_for_train_does_not_wait_for_the_terminal(held: Held) -> None:
     program = """
 import asyncio, pathlib
-from p2pdiloco_daemon.cli.train_export import FinalExport, _Model, cli_command
-from p2pdiloco_daemon.cli import train_export
-train_export.cli_command = lambda command, *_: cli_command(command, "--help")
+from p2pdiloco_daemon.cli.train_export import FinalExport, _Model
+from p2pdiloco_daemon.system.processes import forked_command
+from p2pdiloco_daemon.system.processes.command import cli_command
+forked_command.cli_command = lambda command, *_: cli_command(command, "--help")
 model = _Model(pathlib.Path(), pathlib.Path("no-such-model"), 0)
 FinalExport._prepare, FinalExport._absent = lambda _: (model, "closing"), lambda *_: []
 export = FinalExport(file=pathlib.Path(), directory=pathlib.Path(), out=None)

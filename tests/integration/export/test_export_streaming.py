@@ -26,6 +26,7 @@ from p2pdiloco_daemon.cli import train_export
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export import checkpoint
 from p2pdiloco_daemon.system import progress
+from p2pdiloco_daemon.system.processes import forked_command
 
 ROWS = 2 * BLOCK_ROWS + 32
 ENDS = AdapterSpec(targets=("embed_tokens", "lm_head", "q_proj", "up_proj"))
@@ -153,7 +154,7 @@ def test_train_has_its_model_if_only_the_score_was_killed(
     tmp_path: Path, left: str, code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed = ["sh", "-c", 'touch "$0"; kill -KILL $$', str(tmp_path / left)]
-    monkeypatch.setattr(train_export, "cli_command", lambda *_: killed)
+    monkeypatch.setattr(forked_command, "cli_command", lambda *_: killed)
     model = train_export._Model(tmp_path, tmp_path, 1)
     monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
     final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
@@ -178,7 +179,7 @@ def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
 def test_train_exports_without_a_score_after_its_scorer_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def call(command: list[str]) -> int:
+    async def call(command: list[str], _forkserver: None) -> int:
         return 0 if "--no-evaluate" in command else 1
 
     monkeypatch.setattr(train_export, "_call", call)

@@ -11,13 +11,19 @@ from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.signals import interruptible
 
 SURVEY_S = 180
 """For the imports on a busy machine, a tokenizer from the hub and the start of a dataset."""
 
 
-def fitted(draft: RunSpec, base: Path, fixed: Collection[str] = ()) -> tuple[RunSpec, list[str]]:
+def fitted(
+    draft: RunSpec,
+    base: Path,
+    fixed: Collection[str] = (),
+    get_forkserver: GetForkserver = no_forkserver,
+) -> tuple[RunSpec, list[str]]:
     """Returns the draft and notes on what was changed, which no key in `fixed` is. What cannot be
     read is left to `check`."""
     checkpoint, data = draft.model.checkpoint, draft.data
@@ -26,7 +32,7 @@ def fitted(draft: RunSpec, base: Path, fixed: Collection[str] = ()) -> tuple[Run
         return draft, []
     try:
         base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
-        found = _survey(SurveyRequest(draft=draft, base=base, fixed=list(fixed)))
+        found = _survey(SurveyRequest(draft=draft, base=base, fixed=list(fixed)), get_forkserver)
     except (UserError, ChildFailed, OSError) as error:
         if import_failure(error):
             raise
@@ -47,11 +53,12 @@ def has_config(checkpoint: str, base: Path) -> bool:
     return isinstance(try_to_load_from_cache(checkpoint, "config.json"), str)
 
 
-def _survey(request: SurveyRequest) -> Survey:
+def _survey(request: SurveyRequest, get_forkserver: GetForkserver) -> Survey:
     """Uses a child, since `train` then runs a peer, unless the libraries are here already."""
     if "transformers" in sys.modules:
         from p2pdiloco_daemon.preflight.survey import survey
 
         return survey(request)
+    forkserver, timeouts = get_forkserver(), Timeouts(total_s=SURVEY_S)
     with interruptible():
-        return asyncio.run(call_in_child(SURVEY, request, Timeouts(total_s=SURVEY_S)))
+        return asyncio.run(call_in_child(SURVEY, request, timeouts, forkserver=forkserver))

@@ -20,7 +20,7 @@ EVENTS_FLAG = "--events"
 WHOLE_WARNING = "is_sent_whole"
 """The attribute of a log record of which a supervisor gets all lines."""
 _RECORD_SEPARATOR = b"\x1e"
-_LINE_BYTES_MAX = 1 << 16
+LINE_BYTES_MAX = 1 << 16
 _EVENT_CHARACTERS_MAX = 5000
 """More than any invite. Even if all are escaped as surrogate pairs, they fit a line."""
 
@@ -77,10 +77,45 @@ class WarningEvents(logging.Handler):
                 send_event("warning", text if is_whole else text.partition("\n")[0])
 
 
-class SupervisedCommand:
+class CommandOutput:
+    """Passes the lines of a command's output to `on_line`, and its events to `on_event`."""
+
+    def __init__(self, on_line: Callable[[str], None], on_event: Callable[[Event], None]) -> None:
+        self.invite: str | None = None
+        self.error: str | None = None
+        self.last_line = "it said nothing"
+        self._on_line, self._on_event = on_line, on_event
+        self._unfinished_line = b""
+
+    def feed(self, data: bytes) -> None:
+        """Takes the next bytes of the output."""
+        *lines, self._unfinished_line = (self._unfinished_line[-LINE_BYTES_MAX:] + data).split(
+            b"\n"
+        )
+        for line in lines:
+            self._take(line)
+
+    def feed_eof(self) -> None:
+        self._take(self._unfinished_line)
+
+    def _take(self, line: bytes) -> None:
+        text, event = parse_line(line)
+        if text and text != self.invite:  # a secret, which no log should have
+            self.last_line = text
+            self._on_line(text)
+        match event:
+            case Event("invite", invite):
+                self.invite = invite
+            case Event("error", error):
+                self.error = error
+        if event:
+            self._on_event(event)
+
+
+class SupervisedCommand(CommandOutput):
     """A running command, whose stdin is the supervisor's pipe. Starting it raises OSError.
 
-    A thread passes its lines of output to `on_line`, and its events to `on_event`.
+    A thread reads its output, and so calls `on_line` and `on_event`.
     """
 
     def __init__(
@@ -91,6 +126,7 @@ class SupervisedCommand:
         *,
         has_own_session: bool = False,
     ) -> None:
+        super().__init__(on_line, on_event)
         self.process = subprocess.Popen(
             [*command, "--supervisor-fd=0", EVENTS_FLAG],
             stdin=subprocess.PIPE,
@@ -99,10 +135,6 @@ class SupervisedCommand:
             bufsize=0,
             start_new_session=has_own_session,
         )
-        self.invite: str | None = None
-        self.error: str | None = None
-        self.last_line = "it said nothing"
-        self._on_line, self._on_event = on_line, on_event
         self._reader = threading.Thread(target=self._read, name="p2pdiloco daemon", daemon=True)
         self._reader.start()
 
@@ -118,23 +150,7 @@ class SupervisedCommand:
     def _read(self) -> None:
         assert self.process.stdout
         with self.process.stdout as output:
-            rest = b""
-            while data := output.read(_LINE_BYTES_MAX):
-                *lines, rest = (rest[-_LINE_BYTES_MAX:] + data).split(b"\n")
-                for line in lines:
-                    self._take(line)
-        self._take(rest)
+            while data := output.read(LINE_BYTES_MAX):
+                self.feed(data)
+        self.feed_eof()
         self.process.wait()  # a bootstrap peer that has stayed has nobody else to reap it
-
-    def _take(self, line: bytes) -> None:
-        text, event = parse_line(line)
-        if text and text != self.invite:  # a secret, which no log should have
-            self.last_line = text
-            self._on_line(text)
-        match event:
-            case Event("invite", invite):
-                self.invite = invite
-            case Event("error", error):
-                self.error = error
-        if event:
-            self._on_event(event)

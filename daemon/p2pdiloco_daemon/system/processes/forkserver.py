@@ -11,7 +11,6 @@ exec instead.
 import asyncio
 import ctypes
 import gc
-import importlib
 import os
 import select
 import signal
@@ -19,13 +18,14 @@ import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 from typing import NoReturn
 
 from setproctitle import setproctitle
 
 from p2pdiloco_daemon.system.import_failures import run_child_module
+from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
 from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 
@@ -62,8 +62,9 @@ class ForkedProcess:
         self._ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(self._pidfd, self._on_end)
 
-    async def wait(self) -> int | None:
+    async def wait(self) -> int:
         await self._ended.wait()
+        assert self.returncode is not None
         return self.returncode
 
     def terminate(self) -> None:
@@ -115,6 +116,14 @@ class Forkserver:
         return ForkedProcess(int(pid))
 
 
+GetForkserver = Callable[[], Forkserver | None]
+"""Returns a forkserver, which the first call may have to start."""
+
+
+def no_forkserver() -> None:
+    """The `GetForkserver` of a command whose children are executed."""
+
+
 async def reading(source: socket.socket) -> asyncio.StreamReader:
     """Returns a reader of the socket, which is closed at EOF."""
     reader = asyncio.StreamReader()
@@ -157,6 +166,23 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
         finally:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+
+
+@contextmanager
+def forkserver_on_demand(shared: str, preloaded: Sequence[str]) -> Iterator[GetForkserver]:
+    """Starts no forkserver until one is needed, so that a command can tell mistakes at once.
+
+    This process imports the module `shared` before it forks, so one import serves both. The first
+    call must come before it has an event loop.
+    """
+    with ExitStack() as stack:
+
+        @cache
+        def get_forkserver() -> Forkserver | None:
+            import_lasting(shared)
+            return stack.enter_context(running_forkserver(preloaded))
+
+        yield get_forkserver
 
 
 def _fork_if_possible() -> int | None:
@@ -211,7 +237,7 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
 def _import(modules: Sequence[str]) -> Exception | None:
     try:
         for module in modules:
-            importlib.import_module(module)
+            import_lasting(module)
     except Exception as error:
         return error
     return None

@@ -1,0 +1,107 @@
+"""Starts a `p2pdiloco` command as a child, forked if possible, which saves it all of its imports.
+
+A forked one gets its arguments, environment and network namespace in a file, and runs `cli.forked`.
+"""
+
+import asyncio
+import ctypes
+import json
+import logging
+import os
+import sys
+from asyncio.subprocess import Process
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO
+
+from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
+from p2pdiloco_daemon.system.processes.parent_death import unbind
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
+
+_CLONE_NEWNET = 0x40000000
+_FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
+
+logger = logging.getLogger(__name__)
+
+
+async def start_command(
+    arguments: Sequence[str],
+    forkserver: Forkserver | None,
+    *,
+    stdout_fd: int = 1,
+    stderr_fd: int = 2,
+    supervisor_fd: int | None = None,
+    network: Path | None = None,
+    prefix: Sequence[str] = (),
+) -> Process | ForkedProcess:
+    """Runs `p2pdiloco ARGUMENTS` in its own session, which Ctrl-C does not reach. Raises OSError.
+
+    With `supervisor_fd`, it shuts down cleanly when the other end of that closes. A forked command
+    enters the namespace `network`, and an executed one is wrapped in `prefix`, such as `nsenter`.
+    """
+    supervisor_fds = () if supervisor_fd is None else (supervisor_fd,)
+    if forkserver:
+        try:
+            with written_order(arguments, network, os.environ) as order:
+                fds = (order.fileno(), stdout_fd, *supervisor_fds)
+                return await forkserver.fork(_FORKED_MODULE, stderr_fd, fds)
+        except OSError as error:
+            logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
+    return await asyncio.create_subprocess_exec(
+        *prefix,
+        *cli_command(*_supervised(arguments, supervisor_fd)),
+        pass_fds=supervisor_fds,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=stdout_fd,
+        stderr=stderr_fd,
+        start_new_session=True,
+        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+    )
+
+
+def written_order(
+    arguments: Sequence[str], network: Path | None, environment: Mapping[str, str]
+) -> IO[str]:
+    """Returns a file for `receive_order`; `network` is a namespace to enter."""
+    order = {
+        "arguments": arguments,
+        "environment": dict(environment),
+        "network": str(network) if network else None,
+    }
+    file = open(open_memory_file(0), "w+")  # noqa: SIM115  # the caller closes it
+    json.dump(order, file)
+    file.seek(0)
+    return file
+
+
+def enter_network(namespace: Path) -> None:
+    """Moves the calling thread there; OSError (`os.setns` comes with Python 3.12)."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with namespace.open("rb") as handle:
+        if libc.setns(handle.fileno(), _CLONE_NEWNET) != 0:
+            error = ctypes.get_errno()
+            raise OSError(error, os.strerror(error), str(namespace))
+
+
+def receive_order(order_fd: int, output_fd: int, supervisor_fd: int | None = None) -> list[str]:
+    """Sets this process up as `written_order` describes, and returns the command's arguments."""
+    if supervisor_fd is not None:
+        unbind()  # it shuts down cleanly when the supervisor's pipe closes
+    with open(order_fd) as file:
+        order = json.load(file)
+    os.dup2(output_fd, 1)
+    os.close(output_fd)
+    # A command that is forked from this one replaces the stream, which must not close its output.
+    sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115  # until the process ends
+    os.environ.clear()
+    os.environ.update(order["environment"])
+    if order["network"]:
+        enter_network(Path(order["network"]))
+    return _supervised(order["arguments"], supervisor_fd)
+
+
+def _supervised(arguments: Sequence[str], supervisor_fd: int | None) -> list[str]:
+    if supervisor_fd is None:
+        return list(arguments)
+    return [*arguments, "--supervisor-fd", str(supervisor_fd)]
