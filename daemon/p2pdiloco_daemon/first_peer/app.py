@@ -41,7 +41,7 @@ from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import Detail, is_brief
 
-Companion = Callable[[FirstPeer, Observer | None], Coroutine[None, None, None]]
+Companion = Callable[[FirstPeer, Observer | None, MembersWriter], Coroutine[None, None, None]]
 """Work that runs beside a bootstrap peer once it serves. The peer stops when that returns."""
 
 
@@ -96,7 +96,7 @@ async def _attend(
     observer: Observer | None,
     duties: list[str],
     addresses: InviteAddresses,
-    beside: Callable[[], Coroutine[None, None, None]] | None,
+    beside: Callable[[MembersWriter], Coroutine[None, None, None]] | None,
     stop: asyncio.Event,
 ) -> None:
     members, orders = MembersWriter(peer, observer), OrderWatcher(peer, observer)
@@ -111,7 +111,7 @@ async def _attend(
         tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
         tasks.create_task(members.run(orders.poll), name="orders and members")
         if beside:
-            await beside()
+            await beside(members)
             stop.set()
 
 

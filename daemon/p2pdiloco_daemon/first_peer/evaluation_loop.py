@@ -74,6 +74,10 @@ class EvaluationLoop:
         self._wake_up.set()
         return await check.answer
 
+    def wake_up(self) -> None:
+        """Makes it look at the facts now."""
+        self._wake_up.set()
+
     async def run(self) -> None:
         self._last_point_at = _now()
         self._last_point_tokens = self._node.strategy.tokens_merged

@@ -54,6 +54,8 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 CURVES_PERIOD_S = 10.0
 """The time between two points. The event files then grow by at most 2 MB a day."""
+RESULT_POLL_S = 0.1
+"""The time between two looks for the result of a finished run, for which the owner is waiting."""
 
 logger = logging.getLogger(__name__)
 
@@ -242,11 +244,16 @@ class Observer:
         node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
         told_at_tokens = scoring_at_tokens = None
         while True:
-            await asyncio.sleep(POLL_S)
+            if self.concluded.is_set():
+                await asyncio.sleep(POLL_S)
+            else:
+                await self.shell.finished.wait()
+                await asyncio.sleep(RESULT_POLL_S)
             tokens, is_scored = node.strategy.tokens_merged, evaluator.is_up_to_date
             is_over = self.shell.finished.is_set() and (is_scored or self.why_unscored)
             if self.shell.finished.is_set() and not is_over and tokens != scoring_at_tokens:
                 scoring_at_tokens = tokens
+                self._evaluations.wake_up()
                 with suppress(OSError):
                     options.say("the run has ended; evaluating the final model ...")
             if is_over and tokens != told_at_tokens:

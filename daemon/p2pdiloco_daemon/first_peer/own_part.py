@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import Finish, OrderBody, Start
 from p2pdiloco_daemon.first_peer.context import FirstPeer, FirstPeerOptions
-from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S
+from p2pdiloco_daemon.first_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.first_peer.observer import Observer
 from p2pdiloco_daemon.first_peer.own_node import run_own_node
 from p2pdiloco_daemon.limits.files import load_record
@@ -42,10 +42,11 @@ class OwnPart:
     insists: bool
     """Whether the owner has said how to train here, so that a node that cannot is an error."""
 
-    async def run(self, peer: FirstPeer, observer: Observer | None) -> None:
+    async def run(self, peer: FirstPeer, observer: Observer | None, members: MembersWriter) -> None:
         """Trains to the end and exports. Raises UserError if this machine cannot see the end."""
         if observer:
             await self._train_to_the_end(peer, observer)
+            await members.write()  # from which the export learns of the end
         elif not await self._train_without_observer(peer):
             return
         await self.export(not (observer and observer.evaluation().problem))
@@ -63,7 +64,6 @@ class OwnPart:
             asking.cancel()
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAREWELL_S):
-                    await asyncio.sleep(2 * WRITE_PERIOD_S)  # until the members file tells the end
                     await asyncio.wait((training,))
                     await _members_gone(observer)
             training.cancel()
