@@ -34,6 +34,7 @@ IMPORTABLE = {
     "kernels": ["get_kernel"],
     "os": ["_exit"],
     "_posixshmem": ["shm_open", "shm_unlink"],
+    "peft.tuners.lora.model": ["is_bnb_available", "is_bnb_4bit_available"],
     "sys": ["_current_frames"],
     "argparse": ["_ActionsContainer"],
     "torch": [

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 
 import torch
 from torch import Tensor
@@ -98,6 +99,12 @@ def bf16_is_faster(
         return False
     if torch.device(device).type != "cpu":
         return traits_of(device).precision == "bf16"
+    return _is_cpu_faster_in_bf16(clock)
+
+
+@cache
+def _is_cpu_faster_in_bf16(clock: Callable[[], float]) -> bool:
+    """Measures once, since that takes a second where bf16 is emulated."""
     probe, inputs = torch.nn.Linear(1024, 1024), torch.ones(1024, 1024)
 
     def seconds(enabled: bool) -> float:

@@ -5,8 +5,9 @@ members' changes, which is of second order at a short H; with A frozen there is 
 """
 
 import re
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -19,7 +20,7 @@ from p2pdiloco.models.checkpoint import untie
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.frozen_experts import adapt_by_tokens
 from p2pdiloco.models.towers import dropped_towers
-from p2pdiloco.patching import patch
+from p2pdiloco.patching import patch, patched
 from p2pdiloco.spec import AdapterSpec
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ def add_adapter(
         modules_to_save=list(head) or None,
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),
     )
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]), _without_needless_import():
         torch.manual_seed(seed)
         try:
             adapted = get_peft_model(model, config)
@@ -94,6 +95,19 @@ def add_adapter(
     _leave_casts_to_autocast(model)
     adapt_by_tokens(model)
     return adapted
+
+
+@contextmanager
+def _without_needless_import() -> Iterator[None]:
+    """Keeps peft from importing bitsandbytes, which takes seconds, to look for its layers. No model
+    has any unless it is imported already."""
+    from peft.tuners.lora import model as lora
+
+    with ExitStack() as stack:
+        if "bitsandbytes" not in sys.modules:
+            for name in ("is_bnb_available", "is_bnb_4bit_available"):
+                stack.enter_context(patched(lora, name, lambda: False))
+        yield
 
 
 def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:

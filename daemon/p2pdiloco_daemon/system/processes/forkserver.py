@@ -38,6 +38,7 @@ once it is built."""
 
 COMMANDS = (
     *PRELOADED,
+    "peft",
     "p2pdiloco_daemon.node.app",
     "p2pdiloco_daemon.rl.worker.process",
     "p2pdiloco_daemon.cli.forked",
