@@ -61,6 +61,8 @@ class Job(enum.Enum):
     FINAL = "final"
     BASE = "base"
     CURVE = "curve"
+    PREPARATION = "preparation"
+    """Of the base's part of the final result, by a learner that has nothing else to do."""
 
     @property
     def is_urgent(self) -> bool:
@@ -101,6 +103,8 @@ class Facts:
     is_check_waiting: bool = False
     lacks_result: bool = False
     """Whether the run has finished, and its final model has yet to be evaluated."""
+    may_prepare: bool = False
+    """Whether the learner waits for the start or the end, and the result is not prepared."""
     is_training: bool = True
     has_new_model: bool = True
     """Whether a whole merged model is held that has no score."""
@@ -168,7 +172,7 @@ class TimeAccount:
 
 def next_evaluation(facts: Facts, now: float) -> Decision:
     """Returns what the bootstrap peer evaluates now: a check, the final model, the base or a point
-    of the curve, in this order."""
+    of the curve, in this order. An idle learner costs no training, and so needs no budget."""
     if facts.is_check_waiting:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
     if facts.lacks_result:
@@ -176,6 +180,8 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
         return Decision(Job.FINAL, "the run has ended", last_point)
     if facts.costs is None:
         return Decision(None, "this machine's learner is starting")
+    if facts.may_prepare:
+        return Decision(Job.PREPARATION, "the learner is idle, so it prepares the final result")
     if facts.is_rolled_back and facts.has_new_model:
         return Decision(Job.CURVE, "the owner has ordered a rollback", facts.sample_share)
     wanted = _wanted_evaluation(facts, facts.costs, now)

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import Costs, Decision, Facts, Job, next_evaluation
+from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, Decision, Facts, Job, next_evaluation
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.evaluator import Evaluator
 from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions, ScorerHangs
@@ -56,6 +56,7 @@ class EvaluationLoop:
         self._evaluator = evaluator
         self._executors = executors
         self._checks: deque[_Check] = deque()
+        self._tried_preparations: set[ScoreOptions] = set()
         self._wake_up = asyncio.Event()
         self._speeds: deque[float] = deque(maxlen=SPEED_POLLS)
         self._num_base_tries = 0
@@ -98,12 +99,12 @@ class EvaluationLoop:
                 self._was_interrupted = True
 
     async def _pause(self) -> None:
-        """Waits until it is time to look at the facts again, or until a check arrives."""
-        self._wake_up.clear()
+        """Waits until it is time to look at the facts again, or until it is woken up."""
         if not self._checks:
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
                     await self._wake_up.wait()
+        self._wake_up.clear()
 
     def _count_time_of_child(self, seconds: float) -> None:
         """Lets the child earn its budget while it is the one to evaluate a run that has begun."""
@@ -124,6 +125,7 @@ class EvaluationLoop:
             costs=costs,
             is_check_waiting=bool(self._checks),
             lacks_result=node.condition is Condition.FINISHED and not evaluator.is_up_to_date,
+            may_prepare=bool(self._preparations()),
             is_training=self._is_training(),
             has_new_model=evaluator.has_new_model,
             is_rolled_back=node.state.epoch != self._last_point_epoch,
@@ -136,6 +138,20 @@ class EvaluationLoop:
             last_point_at=self._last_point_at,
             progress=new_tokens / (node.state.end_tokens or math.inf),
         )
+
+    def _preparations(self) -> list[ScoreOptions]:
+        """Returns what an idle learner can find out about the base now, for the final result. Its
+        executor remembers that. The start may have to wait for it, so only the answers, which
+        have a time limit, are made then."""
+        state, scores = self._node.state, self._evaluator.scores
+        if self._executors.uses_child or scores.samples is not None:
+            return []
+        wanted = []
+        if state.awaits_start or state.end.is_drained:
+            wanted.append(ScoreOptions(samples=True))
+        if state.end.is_drained and scores.on_sample(FULL_SAMPLE).base is None:
+            wanted.append(ScoreOptions(base=True))
+        return [each for each in wanted if each not in self._tried_preparations]
 
     def _is_training(self) -> bool:
         """Whether any learner has loaded. One on this machine has then measured its memory."""
@@ -169,6 +185,16 @@ class EvaluationLoop:
                 await self._add_base(decision.sample_share)
             case Job.CURVE:
                 await self._add_point(decision.sample_share)
+            case Job.PREPARATION:
+                await self._prepare()
+
+    async def _prepare(self) -> None:
+        """Tries each preparation once. The final evaluation repeats and reports one that fails."""
+        wanted = self._preparations()[0]
+        self._tried_preparations.add(wanted)
+        with suppress(*Expected):
+            await self._executors.examine((), wanted)
+        self.wake_up()
 
     async def _answer(self, check: _Check) -> None:
         measured = None

@@ -20,7 +20,7 @@ from p2pdiloco_daemon.first_peer import scoring
 from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SAMPLE_SHARE, Request
-from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
+from p2pdiloco_daemon.learner.messages import Answers, IncomingScored, Measured
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -75,6 +75,8 @@ class OwnLearner:
         self._check_s = 0.0
         self._knows_parts = True
         """Whether the node can evaluate a part of the sample. One of 0.5.0 or earlier cannot."""
+        self._full_base_score: Measured | None = None
+        self._base_answers: Answers | None = None
 
     @property
     def uses_child(self) -> bool:
@@ -182,18 +184,33 @@ class OwnLearner:
         if anchors:
             found = found._replace(merged=await self._score(anchors, found.sample_share))
         try:
-            if wanted.base or wanted.samples:
-                base = await asyncio.to_thread(scoring.base_anchors, self._directory, self._spec)
             if wanted.base:
-                found = found._replace(base=await self._score(base, found.sample_share))
-            if wanted.samples:
-                both = [
-                    (await self._ask(Request.ANSWERS, each)).answers for each in (base, anchors)
-                ]
-                found = found._replace(samples=scoring.samples_of(*map(json.loads, both)))
+                found = found._replace(base=await self._score_base(found))
+            if wanted.samples and self._base_answers is None:
+                self._base_answers = await self._answers(await self._base())
+            if wanted.samples and anchors:
+                assert self._base_answers is not None
+                samples = scoring.samples_of(self._base_answers, await self._answers(anchors))
+                found = found._replace(samples=samples)
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
+
+    async def _score_base(self, found: Findings) -> Measured:
+        """Returns a score that compares with what was found: an earlier one, if that does."""
+        if found.sample_share < FULL_SAMPLE:
+            return await self._score(await self._base(), found.sample_share)
+        score = self._full_base_score
+        if not (score and found.merged and score.precision == found.merged.precision):
+            score = self._full_base_score = await self._score(await self._base(), FULL_SAMPLE)
+        return score
+
+    async def _base(self) -> list[Vector]:
+        return await asyncio.to_thread(scoring.base_anchors, self._directory, self._spec)
+
+    async def _answers(self, anchors: Sequence[Vector]) -> Answers:
+        answers: Answers = json.loads((await self._ask(Request.ANSWERS, anchors)).answers)
+        return answers
 
     async def _score(self, anchors: Sequence[Vector], sample_share: float) -> Measured:
         if sample_share < FULL_SAMPLE:

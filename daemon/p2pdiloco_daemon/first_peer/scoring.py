@@ -242,7 +242,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
             report(
                 found := found._replace(base=measure(base_anchors(request.directory, signed.spec)))
             )
-        if request.wanted.samples and model is not None:
+        if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
             before = answers_of(task, model)
             set_weights(model, task.spec, anchors)

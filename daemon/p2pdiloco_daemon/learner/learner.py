@@ -444,7 +444,9 @@ class Learner(Supervisor[Command, Message]):
 
     def _charge(self, command: ScoreIncoming, scored: IncomingScored) -> None:
         has_score = scored.was_scored and not command.wants_answers
-        self.evaluations.account.charge(scored.seconds, command.sample_share if has_score else None)
+        if self.evaluations.has_stepped:  # the wait for the start is free
+            sample_share = command.sample_share if has_score else None
+            self.evaluations.account.charge(scored.seconds, sample_share)
 
     def _note(self, message: Message) -> None:
         """Updates the learner's health, and the precision of its scores. Only a LoRA run keeps its

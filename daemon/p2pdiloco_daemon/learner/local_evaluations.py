@@ -24,6 +24,10 @@ class LocalEvaluations:
         """The steps since the last evaluation."""
         self._last_point_at = math.inf
 
+    @property
+    def has_stepped(self) -> bool:
+        return math.isfinite(self._last_point_at)
+
     def take(self, message: messages.Message, now: float) -> bool:
         """Notes a message, and returns whether the learner should now evaluate its model."""
         match message:
@@ -56,5 +60,5 @@ class LocalEvaluations:
 
     def _begin_period(self, now: float) -> None:
         self._num_steps = 0
-        if math.isfinite(self._last_point_at):  # the wait for the first step makes nothing due
+        if self.has_stepped:  # the wait for the first step makes nothing due
             self._last_point_at = now

@@ -298,3 +298,23 @@ def test_a_loop_that_is_cancelled_leaves_no_child(children: Children) -> None:
 
     children.play(scene)
     assert children.num_running == 0
+
+
+@pytest.mark.parametrize("waits_for", ["the start", "the end", "nothing"])
+@pytest.mark.parametrize("uses_child", [False, True])
+def test_only_an_idle_learner_prepares_the_result_and_only_once(
+    run: TrainingRun, waits_for: str, uses_child: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        run.asked.append(wanted)
+        raise UserError("no memory")
+
+    monkeypatch.setattr(run, "examine", fail)
+    run.uses_child = uses_child
+    run.node.state.awaits_start = waits_for == "the start"
+    run.node.state.end.is_drained = waits_for == "the end"
+    evaluator = run.play(lambda *_: asyncio.sleep(60))
+    answers, score = ScoreOptions(samples=True), ScoreOptions(base=True)
+    expected = {"the start": [answers], "the end": [answers, score], "nothing": []}[waits_for]
+    assert run.asked == ([] if uses_child else expected)
+    assert evaluator.status().comparison_problem is None

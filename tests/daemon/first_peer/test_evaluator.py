@@ -51,6 +51,8 @@ class Run:
             state=SimpleNamespace(
                 config=SimpleNamespace(features=features_of(9, "0.5")),
                 end_tokens=None,
+                awaits_start=False,
+                end=SimpleNamespace(is_drained=False),
                 faulty={},
                 epoch=0,
                 registers=[FragmentProgress(0, Chain(0, ""))],

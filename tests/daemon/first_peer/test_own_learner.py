@@ -38,6 +38,7 @@ class Machine:
         self.concluded, self.may_end = asyncio.Event(), asyncio.Event()
         self.may_end.set()
         self.num_children = self.num_asked = 0
+        self.precision = "4bit"
         self.sample_shares: list[float] = []
 
     async def child(self, *_: object) -> Findings:
@@ -53,7 +54,7 @@ class Machine:
         await self.may_end.wait()
         loss = float(anchors[1][-1])
         answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
-        return IncomingScored(loss, True, answers=answers, precision="4bit", seconds=3.0)
+        return IncomingScored(loss, True, answers=answers, precision=self.precision, seconds=3.0)
 
     @asynccontextmanager
     async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
@@ -126,6 +127,23 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
             await until(lambda: machine.num_asked)
             machine.may_end.set()
             assert (await last).merged.loss == 2 and machine.num_children == 1
+
+    play(scene)
+
+
+def test_the_final_evaluation_reuses_what_is_known_of_the_base(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            for wanted in (ScoreOptions(samples=True), ScoreOptions(base=True)):
+                assert (await machine.own.examine((), wanted)).problem is None
+            assert machine.num_asked == 2
+            found = await machine.own.examine(MODEL, FINAL._replace(base=True))
+            assert machine.num_asked == 4
+            [sample] = found.samples
+            assert (found.base.loss, sample.before.text, sample.after.text) == (9, "9.0", "2.0")
+            machine.precision = "bf16"
+            found = await machine.own.examine(MODEL, FINAL._replace(base=True))
+            assert found.base.precision == found.merged.precision == "bf16"
 
     play(scene)
 

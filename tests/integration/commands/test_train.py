@@ -167,6 +167,22 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> Non
 
 
 @pytest.mark.exhaustive
+def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
+        owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
+        [node] = [each for each in owner.daemon().children() if "join" in " ".join(each.cmdline())]
+        assert "-P" not in node.cmdline()
+        [page] = re.findall(r"node: the status page is at (\S+)/\n", owner.words())
+        directory = json.loads(owner.ask(f"{page}/api/status"))["directory"]
+        assert main(["pause", "--dir", directory]) == 0
+        wait_until("the node's exec", lambda: "-P" in node.cmdline())
+        assert json.loads(owner.ask(f"{page}/api/status"))["directory"] == directory
+        owner.kill()
+        wait_until("its children to end", owner.left_nothing)
+
+
+@pytest.mark.exhaustive
 def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--device", "cuda:99"))

@@ -47,6 +47,15 @@ def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(ki
         assert machine.node.tokens.merged > 0 and not machine.node.state.awaited
 
 
+def test_the_start_waits_for_a_learner_that_is_evaluating() -> None:
+    world, members = waiting(by_invite=True)
+    world.handle(members[0], events.ScoringChanged(True))
+    world.start(members[2])
+    assert steps_after(30, world, members) == [0, 0, 0, 0]
+    world.handle(members[0], events.ScoringChanged(False))
+    assert all(steps_after(5, world, members[:3]))
+
+
 def test_everybody_is_told_who_is_awaited() -> None:
     world, (anna, bert, carl, _) = waiting()
     first, said = observer(world), "Waiting to start: 2 of 3 members are ready; "
