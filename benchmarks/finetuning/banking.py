@@ -6,8 +6,8 @@ Shapes: B questions, S tokens, D the model's width.
 
 import copy
 import csv
-import os
 from collections.abc import Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,7 +67,8 @@ def count_right(folder: Path, questions: Sequence[Question]) -> int:
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(folder)
     chats = sorted((each.tokens(tokenizer) for each in questions), key=lambda c: len(c[0] + c[1]))
-    prefix = os.path.commonprefix([prompt[:-1] for prompt, _ in chats])
+    columns = zip(*(prompt[:-1] for prompt, _ in chats), strict=False)
+    prefix = [column[0] for column in takewhile(lambda each: len(set(each)) == 1, columns)]
     prefix_cache = model.model(torch.tensor([prefix]), use_cache=True).past_key_values
     num_right = 0
     for start in range(0, len(chats), BATCH_SIZE):

@@ -18,12 +18,15 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 SCREENING, TUNING = "screening", "tuning"
 """The first words of the names of its parts."""
 CANDIDATES = Candidates(batch_sizes=(8, 4, 16))
-SCREENED_ROWS = 16
+SCREENED_ROWS = 48
 ACCURACY_MARGIN = 0.01
 
 
 def tune(
-    workload: Workload, precision: str, trials: Sequence[tuple[float, int]], stored: Mapping[str, Any]
+    workload: Workload,
+    precision: str,
+    trials: Sequence[tuple[float, int]],
+    stored: Mapping[str, Any],
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the name and the figures of each part that is not stored yet: a screening of attention
     and padding, and then a whole run for each rate and batch."""

@@ -12,36 +12,28 @@ from trl import SFTConfig, SFTTrainer
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.shards import Shard
-from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, training_shards
 
-PACKED_EXAMPLES = 1000
-"""TRL packs so many at a time."""
 WARMUP_STEPS = 10
-
-
-def packing_trainer(spec: RunSpec, first: Path, node_key: str, steps: int, rows: int) -> SFTTrainer:
-    """It packs this node's examples into `rows` rows a step, and has TRL's defaults otherwise: rows
-    of 1,024 tokens, float32 weights, bf16 autocast and gradient checkpointing."""
-    examples = _stream(spec, first, node_key).next_batch(PACKED_EXAMPLES)
-    options = {"max_steps": steps, "per_device_train_batch_size": rows}
-    return _trainer(spec, first, examples, torch.float32, packing=True, **options)
 
 
 def epoch_trainer(
     spec: RunSpec, first: Path, rate: float, batch_size: int, *, bf16: bool
 ) -> SFTTrainer:
     """It makes one pass over all examples, with a short warm-up and a linear decay."""
-    shards = (
-        Shard(RunFiles.in_directory(first).root / file.name) for file in training_shards(spec)
-    )
+    assert spec.adapter
+    files = RunFiles.in_directory(first)
+    shards = (Shard(files.root / file.name) for file in training_shards(spec))
     examples = [example for shard in shards for example in shard]
-    return _trainer(
-        spec,
-        first,
-        examples,
-        torch.bfloat16 if bf16 else torch.float32,
+    dtype = torch.bfloat16 if bf16 else torch.float32
+    set_seed(spec.seed)
+    settings = SFTConfig(
+        output_dir=str(first.parent / "sft"),
+        use_cpu=True,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
         bf16=bf16,
         num_train_epochs=1,
         learning_rate=rate,
@@ -51,31 +43,6 @@ def epoch_trainer(
         padding_free=True,
         max_length=None,
         seed=spec.seed,
-    )
-
-
-def _stream(spec: RunSpec, first: Path, node_key: str) -> ShardStream:
-    folder = RunFiles.in_directory(first).data
-    return ShardStream(folder, len(training_shards(spec)), spec.seed, node_key)
-
-
-def _trainer(
-    spec: RunSpec,
-    first: Path,
-    examples: Iterable[Example],
-    dtype: torch.dtype,
-    **options: object,
-) -> SFTTrainer:
-    assert spec.adapter
-    files = RunFiles.in_directory(first)
-    set_seed(spec.seed)
-    settings = SFTConfig(
-        output_dir=str(first.parent / "sft"),
-        use_cpu=True,
-        save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
-        **options,
     )
     return SFTTrainer(
         AutoModelForCausalLM.from_pretrained(files.base, dtype=dtype),

@@ -1,7 +1,7 @@
 """The script with which a user of TRL would do the job of `benchmarks.finetuning.real_clock`.
 
-Its argument is a `Job` as JSON. It imports nothing of p2pdiloco, since its imports are timed. Beside
-the merged model it writes `TIMES_FILE`, with readings of the machine's monotonic clock.
+Its argument is a `Job` as JSON. It imports nothing of p2pdiloco, since its imports are timed. Next
+to the merged model it writes `TIMES_FILE`, with readings of the machine's monotonic clock.
 """
 
 import json

@@ -2,17 +2,27 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import torch
 from datasets import Dataset
 from peft import LoraConfig
-from transformers import AutoModelForCausalLM, PrinterCallback, TrainerCallback, set_seed
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    PrinterCallback,
+    TrainerCallback,
+    set_seed,
+)
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 from benchmarks.finetuning.trl_setting import GROUPED, Candidates, TrlSetting
 from p2pdiloco.spec import AdapterSpec
+
+SCREENED_DEPTH_DIVISOR = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,17 +40,21 @@ class TrlSteps:
     model: str
     adapter: AdapterSpec
     precision: str
+    num_layers: int | None = None
+    """Cuts the model short."""
 
     def run(
         self, setting: TrlSetting, turns: Sequence[Sequence[Row]], report: Callable[[float], None]
     ) -> None:
-        """Trains on the rows of each turn, which are whole batches, and reports their CPU time.
+        """Reports the CPU time of a step that warms up, and then that of each turn's rows, which
+        are whole batches. The first step has the longest rows, so that no later one grows the heap.
 
         A large data set that is grouped by length needs almost no padding, but a few rows do. So
         with that setting a step is charged only for the share of its tokens that are not padding.
         """
         assert all(len(turn) % setting.batch_size == 0 for turn in turns)
-        batches = [_batches(turn, setting) for turn in turns]
+        longest = _longest_first([row for turn in turns for row in turn])[: setting.batch_size]
+        batches = [_batches(turn, setting) for turn in (longest, *turns)]
         rows = [row for turn in batches for batch in turn for row in batch]
         shares = [[_charged_share(batch, setting) for batch in turn] for turn in batches]
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
@@ -50,16 +64,21 @@ class TrlSteps:
             trainer.train()
 
     def screen(self, candidates: Candidates, rows: Sequence[Row]) -> dict[TrlSetting, float]:
-        """Returns the CPU seconds per row of the settings that were tried, the fastest first."""
+        """Returns the CPU seconds per row of the settings that were tried, the fastest first.
+
+        Only their order matters. So the model is cut to a few layers, and its head, which would
+        then be most of it, computes only the answers.
+        """
+        depth = AutoConfig.from_pretrained(self.model).num_hidden_layers
+        shallow = replace(self, num_layers=depth // SCREENED_DEPTH_DIVISOR)
 
         def cost_s(setting: TrlSetting) -> float:
             times_s: list[float] = []
-            self.run(setting, [rows], times_s.append)
-            return times_s[0] / len(rows)
+            shallow.run(setting, [rows], times_s.append)
+            return times_s[-1] / len(rows)
 
-        size = candidates.first.batch_size
-        self.run(candidates.first, [rows[:size]], lambda _: None)  # a process's first step is slow
-        return candidates.screen(cost_s)
+        with logits_of_answers_only():
+            return candidates.screen(cost_s)
 
     def _trainer(
         self, setting: TrlSetting, rows: Sequence[Row], scratch: str
@@ -71,6 +90,7 @@ class TrlSteps:
             self.model,
             dtype=torch.bfloat16 if self.precision == "bf16" else torch.float32,
             attn_implementation=setting.attention,
+            **{"num_hidden_layers": self.num_layers} if self.num_layers else {},
         )
         settings = config(
             scratch,
@@ -90,6 +110,11 @@ class TrlSteps:
         )
         data = Dataset.from_list([row.columns for row in rows])
         return trainer(model, args=settings, train_dataset=data, peft_config=lora)
+
+
+def logits_of_answers_only() -> AbstractContextManager[object]:
+    """Has TRL compute its head as it does on a GPU. On a CPU it computes every token's logits."""
+    return patch("trl.trainer.utils._use_triton", return_value=True)
 
 
 class _Stopwatch(TrainerCallback):  # type: ignore[misc]
@@ -112,9 +137,13 @@ class _Stopwatch(TrainerCallback):  # type: ignore[misc]
 
 def _batches(rows: Sequence[Row], setting: TrlSetting) -> list[Sequence[Row]]:
     if setting.padding == GROUPED:
-        rows = sorted(rows, key=lambda row: -row.num_tokens)
+        rows = _longest_first(rows)
     size = setting.batch_size
     return [rows[start : start + size] for start in range(0, len(rows), size)]
+
+
+def _longest_first(rows: Sequence[Row]) -> list[Row]:
+    return sorted(rows, key=lambda row: -row.num_tokens)
 
 
 def _charged_share(batch: Sequence[Row], setting: TrlSetting) -> float:
