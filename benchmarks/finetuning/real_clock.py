@@ -67,7 +67,7 @@ def report(stored: Mapping[str, Any]) -> str:
     if screening := stored.get(SCREENING):
         costs = screening["ms_per_example"].items()
         sections.append(
-            table(("screened setting", "CPU ms per example, with a tenth of the layers"), costs)
+            table(("screened setting", "ms per example, 3 layers"), costs)
         )
     return "\n\n".join(sections)
 
