@@ -66,9 +66,7 @@ def report(stored: Mapping[str, Any]) -> str:
         sections += ["The tuning of `SFTTrainer`, with seed 0:", _trials_table(trials)]
     if screening := stored.get(SCREENING):
         costs = screening["ms_per_example"].items()
-        sections.append(
-            table(("screened setting", "ms per example, 3 layers"), costs)
-        )
+        sections.append(table(("screened setting", "ms per example, 3 layers"), costs))
     return "\n\n".join(sections)
 
 

@@ -74,8 +74,11 @@ def measure(arms: Arms, *, has_trl: bool) -> dict[str, Any]:
     case = arms.case
     num_examples = case.num_turns * case.turn_examples
     num_tokens = sum(_in_child(arms.turn_tokens))
-    found = {"examples": num_examples, "tokens_per_example": round(num_tokens / num_examples)}
-    figures: dict[str, Any] = found | {"fit": asdict(arms.fit)}
+    figures: dict[str, Any] = {
+        "examples": num_examples,
+        "tokens_per_example": round(num_tokens / num_examples),
+        "fit": asdict(_in_child(arms.fit)),
+    }
     chosen: dict[str, Arm] = {f"ours, batch {n}": partial(arms.ours, n) for n in case.batch_sizes}
     if has_trl:
         costs = _in_child(arms.screen_trl)

@@ -44,25 +44,27 @@ class Arms:
     directory: Path
     precision: Precision
 
-    @property
     def fit(self) -> Fit:
-        device = Device(FREE_BYTES, self.precision, cpu_threads=1)
+        """Returns the fit that our learner plans for one thread."""
+        prefix_tokens = self._task().prefix_tokens()
+        device = Device(FREE_BYTES, self.precision, cpu_threads=1, prefix_tokens=prefix_tokens)
         return plan_fit(self.spec, device, Preferences())
 
     def ours(self, batch_size: int, report: Report) -> None:
         """Takes the steps of a node's learner, steered to the batch."""
         activate("cpu", is_exact=False)
-        task, fit, turns = self._task(), self.fit, self._turns()
+        task, fit, turns = self._task(), self.fit(), self._turns()
         model = task.model(fit.precision)
         set_weights(model, self.spec, genesis_anchors(self.directory, self.spec))
         trainer = task.trainer(model, NODE_KEY, "cpu", fit)
+        trainer.tune_kernels(time.process_time)
         trainer.steer(1.0, batch_size // self.spec.inner.step_examples)
         start = trainer.cursor
         for index, examples in enumerate([turns[0][:batch_size], *turns]):
             began_at = time.process_time()
             num_targets = sum(trainer.step().tokens for _ in range(len(examples) // batch_size))
             spent_s = time.process_time() - began_at
-            assert num_targets == sum(each.num_targets for each in examples), "other examples"
+            assert num_targets == sum(each.num_targets for each in examples), "it drew others"
             report(spent_s)
             if index == 0:
                 trainer.cursor = start
