@@ -39,7 +39,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks import lab
 from benchmarks.finetuning.real_clock_job import SftArm, Workload
 from benchmarks.finetuning.real_clock_members import UPLINK_MBIT, run_members
-from benchmarks.finetuning.real_clock_tuning import SCREENING, chosen_trial, trials_in, tune
+from benchmarks.finetuning.real_clock_tuning import (
+    SCREENING,
+    chosen_trial,
+    trial_arm,
+    trials_in,
+    tune,
+)
 from benchmarks.finetuning.trl_setting import TrlSetting
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.learn.mixed_precision import fastest_precision
@@ -62,6 +68,8 @@ def report(stored: Mapping[str, Any]) -> str:
     sections = []
     if runs := [each for each in stored.values() if "arm" in each]:
         sections.append(_arms_table(runs))
+    if settings := sorted({_setting_of(each) for each in runs if each["arm"] == SFT}):
+        sections.append(f"`SFTTrainer` had {' or '.join(settings)}.")
     if trials := trials_in(stored):
         sections += ["The tuning of `SFTTrainer`, with seed 0:", _trials_table(trials)]
     if screening := stored.get(SCREENING):
@@ -93,15 +101,18 @@ def _arms_table(runs: Sequence[Mapping[str, Any]]) -> str:
 def _trials_table(trials: Sequence[dict[str, Any]]) -> str:
     rows = [
         (
-            f"{each['rate']:g}",
-            f"{TrlSetting(**each['setting'])}, {each['precision']}",
+            _setting_of(each),
             f"{each['cpu_s']:.0f} s",
             f"{_accuracy(each):.2%}",
             "chosen" if each is chosen_trial(trials) else "",
         )
         for each in trials
     ]
-    return table(("rate", "setting", "CPU time", "accuracy", ""), rows)
+    return table(("setting", "CPU time", "accuracy", ""), rows)
+
+
+def _setting_of(run: Mapping[str, Any]) -> str:
+    return f"rate {run['rate']:g}, {TrlSetting(**run['setting'])}, {run['precision']}"
 
 
 def _accuracy(run: Mapping[str, Any]) -> float:
@@ -136,12 +147,17 @@ def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Itera
     precision = fastest_precision(NUM_PARAMETERS, "cpu", time.process_time)
     if options.part == "tune":
         return tune(workload, precision, options.trials, stored)
+    return _runs(options, workload, _sft_arm(options, precision, stored), stored)
+
+
+def _sft_arm(options: argparse.Namespace, precision: str, stored: Mapping[str, Any]) -> SftArm:
+    if options.setting and SCREENING in stored:
+        return trial_arm(stored[SCREENING], precision, *options.setting)
     trials = [each for each in trials_in(stored) if each["precision"] == precision]
     if not trials:
-        raise SystemExit(f"{path}.json has no trial of SFTTrainer in {precision}; run `tune` first")
+        raise SystemExit(f"no trial of SFTTrainer in {precision} is stored; run `tune` first")
     chosen = chosen_trial(trials)
-    sft = SftArm(precision, chosen["rate"], TrlSetting(**chosen["setting"]))
-    return _runs(options, workload, sft, stored)
+    return SftArm(precision, chosen["rate"], TrlSetting(**chosen["setting"]))
 
 
 def _trial(text: str) -> tuple[float, int]:
@@ -158,6 +174,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--cores", nargs="+", type=int, default=[0], help="one for each member")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--trials", nargs="+", type=_trial, default=[], metavar="RATE:BATCH")
+    parser.add_argument(
+        "--setting", type=_trial, metavar="RATE:BATCH", help="for sft, if not tuned"
+    )
     parser.add_argument("--tiny", action="store_true", help="try it with one epoch of a few rows")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     options = parser.parse_args()

@@ -34,15 +34,20 @@ def tune(
     if screening is None:
         screening = _screen(workload, precision)
         yield SCREENING, screening
-    fastest = TrlSetting(**screening["fastest"])
     for rate, batch_size in trials:
         name = f"{TUNING}, rate {rate:g}, batch {batch_size}"
         if name in stored:
             continue
-        arm = SftArm(precision, rate, replace(fastest, batch_size=batch_size))
+        arm = trial_arm(screening, precision, rate, batch_size)
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
             cpu_s = arm.run(workload, 0, None, Path(work))["cpu_s"]
             yield name, asdict(arm) | {"cpu_s": cpu_s} | workload.score(Path(work, "model"))
+
+
+def trial_arm(screening: Mapping[str, Any], precision: str, rate: float, batch_size: int) -> SftArm:
+    """Returns the arm with the attention and the padding that were screened as the fastest."""
+    fastest = TrlSetting(**screening["fastest"])
+    return SftArm(precision, rate, replace(fastest, batch_size=batch_size))
 
 
 def trials_in(stored: Mapping[str, Any]) -> list[dict[str, Any]]:
