@@ -77,7 +77,7 @@ def count_right(folder: Path, questions: Sequence[Question]) -> int:
         cache = copy.deepcopy(prefix_cache)
         cache.batch_repeat_interleave(len(batch))
         tokens_bs = pad_sequence(rows, batch_first=True)  # no token attends to the padding after it
-        hidden_bsd = model.model(tokens_bs, past_key_values=cache).last_hidden_state
+        hidden_bsd = model.model(tokens_bs, cache=cache).last_hidden_state
         answers = [answer for _, answer in batch]
         before_answers = [
             hidden_sd[len(row) - len(answer) : len(row)]
