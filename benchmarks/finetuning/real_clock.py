@@ -128,6 +128,9 @@ def _runs(
     for seed in options.seeds:
         if (name := f"{arm}, seed {seed}") in stored:
             continue
+        if sft and seed == 0 and (trial := _timed_trial(sft, stored)):
+            yield name, {"arm": arm, "seed": seed} | trial
+            continue
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
             work = Path(scratch)
             if sft:
@@ -138,6 +141,12 @@ def _runs(
         yield name, {"arm": arm, "seed": seed} | figures
 
 
+def _timed_trial(sft: SftArm, stored: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the trial of the tuning that is this arm's run with seed 0, if it has the times."""
+    trials = (each for each in trials_in(stored) if "total_s" in each)
+    return next((each for each in trials if each | asdict(sft) == each), None)
+
+
 def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Iterator[Part]:
     stored = read_json(path)
     if options.part == "members":
@@ -146,7 +155,7 @@ def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Itera
         return _runs(options, workload, None, stored)
     precision = fastest_precision(NUM_PARAMETERS, "cpu", time.process_time)
     if options.part == "tune":
-        return tune(workload, precision, options.trials, stored)
+        return tune(workload, precision, options.trials, stored, options.cores[0])
     return _runs(options, workload, _sft_arm(options, precision, stored), stored)
 
 

@@ -12,6 +12,7 @@ from transformers import AutoTokenizer
 from benchmarks.finetuning.real_clock_job import SftArm, Workload
 from benchmarks.finetuning.trl_setting import Candidates, TrlSetting
 from benchmarks.finetuning.trl_steps import Row, TrlSteps
+from benchmarks.harness.reporting import machine
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
@@ -27,6 +28,7 @@ def tune(
     precision: str,
     trials: Sequence[tuple[float, int]],
     stored: Mapping[str, Any],
+    core: int,
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the name and the figures of each part that is not stored yet: a screening of attention
     and padding, and then a whole run for each rate and batch."""
@@ -40,8 +42,8 @@ def tune(
             continue
         arm = trial_arm(screening, precision, rate, batch_size)
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-            cpu_s = arm.run(workload, 0, None, Path(work))["cpu_s"]
-            yield name, asdict(arm) | {"cpu_s": cpu_s} | workload.score(Path(work, "model"))
+            figures = asdict(arm) | arm.run(workload, 0, core, Path(work)) | machine()
+            yield name, figures | workload.score(Path(work, "model"))
 
 
 def trial_arm(screening: Mapping[str, Any], precision: str, rate: float, batch_size: int) -> SftArm:
