@@ -31,9 +31,6 @@ so with a spreader, which passes a merge on at once."""
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as that density fits, and down to this time. Each
 round also costs processor time and writes."""
-LARGE_UPDATES_SHARE = 1 / 2
-"""A period needs only this share of H updates if they exceed the spec's batch. Their learners drift
-apart faster, and the run has fewer of them."""
 PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
 """The fastest learners with this share of the throughput set the pace. Where the batch is divided,
 the others keep the work that misses a round, so fewer need to be awaited."""
@@ -272,8 +269,7 @@ def _least_s(
         return steps_s
     room_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured)) if budget else math.inf
     updates_s = scale.pace_least_steps * steps_s
-    divided_s = min(scale.batch_steps * steps_s, max(updates_s, room_s, DIVIDED_MIN_S))
-    return max(divided_s, LARGE_UPDATES_SHARE * updates_s)
+    return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
 
 
 def _bounds(

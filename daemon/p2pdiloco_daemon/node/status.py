@@ -43,6 +43,8 @@ _UNREADABLE = (
 )
 _IDLE = (Cause.FINISHED, Cause.SETTLED, Cause.NO_SCRIPT, Cause.NEEDS_CONSENT, Cause.LEARNER_DEAD)
 """The causes in which a node has no use for the machine until a person acts."""
+_APP_VERSION = version("p2pdiloco")
+"""Read once, since that parses a file."""
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +153,7 @@ class StatusBuilder:
             access = run_status.access(spec, network.addresses(), network.refusals())
         return view.Status(
             protocol_version=spec.protocol_version if spec else PROTOCOL_VERSION,
-            app_version=version("p2pdiloco"),
+            app_version=_APP_VERSION,
             peer_id=self.peer_id,
             node_name=self.node_name or short_id(self.peer_id),
             run=run,

@@ -148,9 +148,9 @@ def test_a_divided_batch_shortens_the_period_while_links_and_devices_allow() -> 
     assert new_plan(100, batch_steps=4, pace_least_steps=4).period_s == 24
 
 
-def test_a_period_holds_several_updates_of_a_batch_beyond_that_of_the_spec() -> None:
+def test_a_period_has_its_h_updates_with_a_batch_beyond_that_of_the_spec() -> None:
     plans = [new_plan(100, batch_steps=4, pace_least_steps=steps) for steps in (8, 32)]
-    assert [plan.times.inner_steps / plan.lead_steps for plan in plans] == [3, 3]
+    assert [plan.times.inner_steps / plan.lead_steps for plan in plans] == [6, 6]
 
 
 def test_a_straggler_changes_neither_pace_nor_period() -> None:
