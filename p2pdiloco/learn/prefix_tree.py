@@ -79,22 +79,30 @@ def merge(sequences: Sequence[Integers]) -> Nodes:
 def attention_mask(
     model: PreTrainedModel, ends_bs: Tensor, positions_bs: Tensor
 ) -> Tensor | dict[str, Tensor]:
-    """Returns the additive mask [B, 1, S, S] of trees, as the model takes it in place of its own.
+    """Returns the mask [B, 1, S, S] of trees, as the model takes it in place of its own.
     A model with sliding windows in some layers takes one for each type of layer."""
-    kind = ends_bs.device.type
-    dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else model.dtype
-
-    def additive(sees_bss: Tensor) -> Tensor:
-        mask_bss = torch.full_like(sees_bss, torch.finfo(dtype).min, dtype=dtype)
-        return mask_bss.masked_fill_(sees_bss, 0.0)[:, None]
-
     index_s = torch.arange(ends_bs.shape[1], device=ends_bs.device)
     is_ancestor_bss = (index_s <= index_s[:, None]) & (index_s[:, None] < ends_bs[:, None])
     if not _has_sliding_layers(model):
-        return additive(is_ancestor_bss)
+        return _as_mask(model, is_ancestor_bss)
     window = model.config.get_text_config().sliding_window
     is_near_bss = positions_bs[:, None] > positions_bs[..., None] - window
-    return {_FULL: additive(is_ancestor_bss), _SLIDING: additive(is_ancestor_bss & is_near_bss)}
+    return {
+        _FULL: _as_mask(model, is_ancestor_bss),
+        _SLIDING: _as_mask(model, is_ancestor_bss & is_near_bss),
+    }
+
+
+def _as_mask(model: PreTrainedModel, sees_bss: Tensor) -> Tensor:
+    """An additive mask saves converting it in each layer. But fused attention needs it in the type
+    of the queries, which only autocast tells for certain."""
+    kind = sees_bss.device.type
+    is_autocast = torch.is_autocast_enabled(kind)
+    if not is_autocast and model.config.get_text_config()._attn_implementation == "sdpa":
+        return sees_bss[:, None]
+    dtype = torch.get_autocast_dtype(kind) if is_autocast else model.dtype
+    mask_bss = torch.full_like(sees_bss, torch.finfo(dtype).min, dtype=dtype)
+    return mask_bss.masked_fill_(sees_bss, 0.0)[:, None]
 
 
 def nodes_max(model: PreTrainedModel) -> int:

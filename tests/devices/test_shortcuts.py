@@ -3,46 +3,62 @@
 from pathlib import Path
 
 import pytest
-import torch
-from exact_steps import adapted, chats, loop_of, require_exact_step, transformers_loss
+from exact_steps import (
+    adapted,
+    chats,
+    loop_of,
+    require_exact_step,
+    rounding_ratio,
+    transformers_loss,
+)
 
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.learn.mixed_precision import MixedPrecision
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.devices import AMPERE, MPS
+from p2pdiloco.models.fit import Fit, Precision
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
-FITS = {"float32": Fit("float32", 4), "bf16": Fit("bf16", 4, True), "4bit": Fit("4bit", 4, True)}
-QUICK = {("llama", "4bit", "cuda"), ("gemma3_text", "float32", "mps")}
+
+
+def cases(precisions: tuple[Precision, Precision], quick: tuple[str, Precision]) -> list[object]:
+    """Each family with a plain base, and with one in 4 bits and checkpointing."""
+    return [
+        pytest.param(
+            kind,
+            Fit(precision, 4, gradient_checkpointing=precision == "4bit"),
+            id=f"{kind}-{precision}",
+            marks=() if (kind, precision) == quick else pytest.mark.exhaustive,
+        )
+        for kind in FAMILIES
+        for precision in precisions
+    ]
 
 
 @pytest.mark.usefixtures("ledger")
-@pytest.mark.parametrize(
-    ("kind", "fit", "row"),
-    [
-        pytest.param(
-            kind,
-            FITS[name],
-            row,
-            id=f"{kind}-{name}-{row.kind}",
-            marks=() if (kind, name, row.kind) in QUICK else pytest.mark.exhaustive,
-        )
-        for kind in FAMILIES
-        for name, row in (("float32", MPS), ("bf16", AMPERE), ("4bit", AMPERE))
-    ],
-)
-def test_each_family_is_exact(kind: str, fit: Fit, row: DeviceTraits, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("kind", "fit"), cases(("float32", "4bit"), ("gemma3_text", "4bit")))
+def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) -> None:
     FAMILIES[kind].model().save_pretrained(tmp_path)
-    with imitating(row):
+    with imitating(MPS):
         model = adapted(load_checkpoint(str(tmp_path), fit.precision, DEVICE).train())
         loop = loop_of(model, EXAMPLES, fit)
-        with MixedPrecision(fit.precision, torch.device(DEVICE)).autocast():
-            expected = transformers_loss(model, EXAMPLES)
-        shapes = require_exact_step(loop, expected, 1e-4 if fit.precision == "float32" else 0.1)
+        shapes = require_exact_step(loop, transformers_loss(model, EXAMPLES))
     assert [rows for rows, _ in shapes] == [1 if FAMILIES[kind].packs else 4]
     assert not any("fused" in remark for remark in loop.remarks)
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(("kind", "fit"), cases(("bf16", "4bit"), ("llama", "bf16")))
+def test_each_family_rounds_in_bf16_as_transformers_does(
+    kind: str, fit: Fit, tmp_path: Path
+) -> None:
+    FAMILIES[kind].model().bfloat16().save_pretrained(tmp_path)
+    on_cpu = load_checkpoint(str(tmp_path), "4bit" if fit.precision == "4bit" else "float32")
+    with imitating(AMPERE):
+        model = adapted(load_checkpoint(str(tmp_path), fit.precision, DEVICE).train())
+        loop = loop_of(model, EXAMPLES, fit)
+        assert rounding_ratio(loop, adapted(on_cpu.train())) <= 1.5
+    assert (loop._takes_trees, loop._kernels.objection) == (FAMILIES[kind].packs, None)
 
 
 def test_a_layer_takes_at_most_115_operations(ledger: Ledger) -> None:

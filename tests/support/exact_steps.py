@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median
 from typing import Any
 
 import numpy as np
@@ -70,22 +71,14 @@ def transformers_loss(model: Any, examples: Sequence[Example]) -> torch.Tensor:
     return loss + coefficient * output.aux_loss if coefficient else loss
 
 
-def recorded_gradients(model: Any) -> dict[str, torch.Tensor]:
-    """Returns a dict that the next step fills with its gradients, before it clips them."""
-    found: dict[str, torch.Tensor] = {}
-    for name, each in trained_parameters(model).items():
-        each.register_post_accumulate_grad_hook(lambda p, n=name: found.update({n: p.grad.clone()}))
-    return found
-
-
-def require_exact_step(
-    loop: InnerLoop, expected_loss: torch.Tensor, tolerance: float = 1e-4
-) -> list[tuple[int, ...]]:
+def require_exact_step(loop: InnerLoop, expected_loss: torch.Tensor) -> list[tuple[int, ...]]:
     """Checks a step's loss and each tensor's gradient, and returns the shapes of its passes."""
     parameters = trained_parameters(loop.model)
     gradients = torch.autograd.grad(expected_loss, list(parameters.values()), allow_unused=True)
     expected = {n: g for n, g in zip(parameters, gradients, strict=True) if g is not None}
-    found = recorded_gradients(loop.model)
+    found: dict[str, torch.Tensor] = {}
+    for name, each in parameters.items():
+        each.register_post_accumulate_grad_hook(lambda p, n=name: found.update({n: p.grad.clone()}))
     shapes: list[tuple[int, ...]] = []
 
     def note(_model: object, _inputs: object, options: dict[str, Any]) -> None:
@@ -93,10 +86,35 @@ def require_exact_step(
             shapes.append(tuple(options["input_ids"].shape))
 
     loop.model.register_forward_pre_hook(note, with_kwargs=True)
-    assert loop.step().loss == pytest.approx(expected_loss.item(), rel=tolerance / 10)
+    assert loop.step().loss == pytest.approx(expected_loss.item(), rel=1e-5)
     assert found.keys() == expected.keys()
     floor = 1e-3 * max(each.norm().item() for each in expected.values())
     for name, gradient in expected.items():
         error = (found[name] - gradient).norm().item()
-        assert error <= tolerance * max(floor, gradient.norm().item()), name
+        assert error <= 1e-4 * max(floor, gradient.norm().item()), name
     return shapes
+
+
+def rounding_ratio(loop: InnerLoop, in_float32: Any) -> float:
+    """Returns how far the loop's gradient in bf16 is from that of the same model in float32, over
+    how far that of transformers is. It is the median of five batches, because rounding can change a
+    router's choice in either."""
+
+    def taken_gradient(model: Any) -> torch.Tensor:
+        joined = torch.cat([each.grad.flatten() for each in trained_parameters(model).values()])
+        model.zero_grad()
+        return joined.cpu()
+
+    ratios = []
+    for seed in range(5):
+        examples = chats(20, [12, 30, 5, 20], seed)
+        transformers_loss(in_float32, examples).backward()
+        exact = taken_gradient(in_float32)
+        with torch.autocast(loop.model.device.type, torch.bfloat16):
+            loss = transformers_loss(loop.model, examples)
+        loss.backward()
+        theirs = taken_gradient(loop.model)
+        loop._accumulate([[each] for each in examples])
+        ours = taken_gradient(loop.model)
+        ratios.append((torch.dist(ours, exact) / torch.dist(theirs, exact)).item())
+    return median(ratios)

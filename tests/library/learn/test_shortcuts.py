@@ -11,8 +11,8 @@ from exact_steps import (
     adapted,
     chats,
     loop_of,
-    recorded_gradients,
     require_exact_step,
+    rounding_ratio,
     transformers_loss,
 )
 from tiny_checkpoint import tiny_model
@@ -30,7 +30,6 @@ from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Fit, TokenBudget
-from p2pdiloco.models.presets import trained_parameters
 
 EXHAUSTIVE = pytest.mark.exhaustive
 EXAMPLES = chats(130, [12, 30, 5, 20])
@@ -70,21 +69,12 @@ def test_each_family_is_exact_in_4_bits(kind: str, checkpoints: bool, tmp_path: 
     assert not any("fused" in remark for remark in remarks)
 
 
-@pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+@pytest.mark.parametrize("kind", ["llama", pytest.param("gemma3_text", marks=EXHAUSTIVE)])
 @pytest.mark.parametrize("base_type", [torch.bfloat16, torch.float32])
 def test_bf16_rounds_no_worse_than_in_transformers(kind: str, base_type: torch.dtype) -> None:
-    def gradient(of: Any) -> torch.Tensor:
-        trained = [each for each in of.parameters() if each.requires_grad]
-        with torch.autocast("cpu", torch.bfloat16, enabled=of is model):
-            loss = transformers_loss(of, SHORT)
-        return torch.cat([each.flatten() for each in torch.autograd.grad(loss, trained)])
-
     model = adapted(FAMILIES[kind].model().to(base_type))
-    exact, theirs = gradient(copy.deepcopy(model).float()), gradient(model)
-    loop, found = loop_of(model, SHORT, Fit("bf16", 4)), recorded_gradients(model)
-    loop.step()
-    ours = torch.cat([found[name].flatten() for name in trained_parameters(model)])
-    assert torch.dist(ours, exact) <= 1.25 * torch.dist(theirs, exact) and not loop.remarks
+    loop = loop_of(model, SHORT, Fit("bf16", 4))
+    assert rounding_ratio(loop, copy.deepcopy(model).float()) <= 1.5 and not loop.remarks
 
 
 @pytest.mark.parametrize(
