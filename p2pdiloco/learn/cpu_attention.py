@@ -24,6 +24,9 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 BLOCK_QUERIES = 64
 """Smaller blocks leave out more pairs, but gather the same keys more often."""
 
+_KERNEL_GROUPS_HEADS = torch.__version__ >= "2.9"
+"""Before that, it needs keys and values for each head of the queries, and does not check."""
+
 TIMED_LENGTHS = (64, 256, 1024)
 """The kernel's products grow with the rows up to the last of these."""
 _TIMED_HEAD_SIZE, _TIMED_REPEATS = 64, 3
@@ -123,6 +126,9 @@ class CpuAttention:
             blocks = self._blocks_of(attention_mask, query.shape[2])
         if not blocks:
             return None
+        if not _KERNEL_GROUPS_HEADS:
+            repeats = query.shape[1] // key.shape[1]
+            key, value = key.repeat_interleave(repeats, 1), value.repeat_interleave(repeats, 1)
         query, key, value = (_dense(each.to(dtype)) for each in (query, key, value))
         return _attention(query, key, value, blocks, scaling, self.widened_pairs_max)
 

@@ -65,7 +65,15 @@ class Group:
         """Returns the function that replaces each layer's `forward`."""
         return {layer: partial(self._forward, n) for n, layer in enumerate(self._layers)}
 
+    def forget(self) -> None:
+        """Drops the outputs of a pass that has failed, which would keep all its activations."""
+        self._input, self._waiting = None, {}
+
     def _forward(self, index: int, given: Tensor) -> Tensor:
+        layer = self._layers[index]
+        if layer.disable_adapters or layer.merged:  # as a loss of the user's own may have it
+            of_peft: Tensor = type(layer).forward(layer, given)
+            return of_peft
         if given is not self._input or index not in self._waiting:
             self._waiting = dict(enumerate(self._outputs(given)))
         output = self._waiting.pop(index)

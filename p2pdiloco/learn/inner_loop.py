@@ -280,9 +280,9 @@ class InnerLoop(MicroBatchLoop[Row]):
         return empty_s + max(0.0, prefix_s) * prefix_tokens / timed_tokens
 
     def _shortest_pass_s(self, num_tokens: int, clock: Callable[[], float]) -> float:
-        """Times passes of an example whose last token alone is a target, like a prefix."""
-        is_last = np.arange(num_tokens + 1) == num_tokens
-        sequence = Example(np.ones(num_tokens + 1, np.int64), is_last)
+        """Times passes of an example that has no more targets than the shortest one."""
+        is_target = np.arange(num_tokens + 1) > num_tokens - OVERHEAD_TOKENS
+        sequence = Example(np.ones(num_tokens + 1, np.int64), is_target)
         example = Example.joined([sequence] * self._objective.num_sequences)
         times_s = []
         for _ in range(OVERHEAD_PASSES):

@@ -110,7 +110,10 @@ def nodes_max(model: PreTrainedModel) -> int:
     tree does not reproduce, and within the tables of positions."""
     config = model.config.get_text_config()
     windows = () if _has_sliding_layers(model) else _WINDOW_KEYS
-    limits = (getattr(config, key, None) for key in (*windows, "max_position_embeddings"))
+    limits = [getattr(config, key, None) for key in (*windows, "max_position_embeddings")]
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":  # a longer example would change all others' rotation
+        limits.append(rope.get("original_max_position_embeddings"))
     return min([NODES_MAX, *(limit for limit in limits if isinstance(limit, int) and limit > 0)])
 
 

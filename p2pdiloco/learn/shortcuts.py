@@ -6,7 +6,7 @@ fails it takes the plain path. All ranks of a sharded model must make a probe to
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import ModuleType
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -19,12 +19,12 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn import cpu_attention
 from p2pdiloco.learn.eval_mode import eval_mode
-from p2pdiloco.learn.fused_lora import Forward, find_groups
+from p2pdiloco.learn.fused_lora import Forward, Group, find_groups
 from p2pdiloco.learn.fused_norm import norm_forwards
 from p2pdiloco.learn.fused_rotation import FUNCTION_NAME, Rotation, rotations
 from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward
 from p2pdiloco.learn.prefix_tree import Tree
-from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.probes import is_recurrent, num_embeddings
 from p2pdiloco.patching import patched
@@ -34,7 +34,15 @@ _COMPARED_MATRICES = 16
 """The gradients of an adapter's first matrices depend on all later layers."""
 _SINGLE_ROUNDING, _HALF_ROUNDING = 1e-3, 0.25
 """The relative distance within which rounding keeps two gradients, in float32 and in 16 bits."""
-_TRIAL_ERRORS = (MemoryError, RuntimeError, TypeError, ValueError, IndexError, AttributeError)
+_TRIAL_ERRORS = (
+    MemoryError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+    IndexError,
+    AttributeError,
+    AssertionError,
+)
 
 _TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictionary()
 _COMPILED: WeakSet[torch.nn.Module] = WeakSet()
@@ -53,13 +61,17 @@ class Kernels:
         """Probes the model, under the autocast of its passes."""
         self._model = model
         self._attention = cpu_attention.CpuAttention()
+        self._groups: list[Group] = []
         self._forwards: dict[torch.nn.Module, Forward] = {}
         self._rotations: dict[ModuleType, Rotation] = {}
         self.objection: str | None = None
         """Why the model's own layers are used."""
         is_adapted = bool(_adapter_matrices(model))
         if is_adapted or cpu_attention.is_supported(model):
-            self.objection = _objection(lambda: self._probe(is_adapted))
+            try:
+                self.objection = self._probe(is_adapted)
+            except _TRIAL_ERRORS as error:
+                self.objection = _failure(error)
 
     @property
     def skips_masked_pairs(self) -> bool:
@@ -84,6 +96,8 @@ class Kernels:
                 for source, rotation in self._rotations.items():
                     undo.enter_context(patched(source, FUNCTION_NAME, rotation))
                 undo.enter_context(_with_forwards(self._forwards))
+                for group in self._groups:
+                    undo.callback(group.forget)
             yield
 
     def _probe(self, is_adapted: bool) -> str | None:
@@ -92,6 +106,7 @@ class Kernels:
         matrices = _adapter_matrices(model)[:_COMPARED_MATRICES]
         groups = find_groups(model, lambda: plain.append(_Trial.of(model, [example], matrices)))
         if is_adapted:
+            self._groups = groups
             self._rotations = rotations(model)
             self._forwards = norm_forwards(model)
             for group in groups:
@@ -118,7 +133,12 @@ def _with_forwards(forwards: Mapping[torch.nn.Module, Forward]) -> Iterator[None
 def objection_to_trees(model: PreTrainedModel) -> str | None:
     """Returns why the model cannot take prefix trees, if that is so. The first call probes it."""
     if model not in _TREE_OBJECTIONS:
-        _TREE_OBJECTIONS[model] = _objection(lambda: _probe_trees(model))
+        try:
+            _TREE_OBJECTIONS[model] = _probe_trees(model)
+        except _TRIAL_ERRORS as error:
+            if is_out_of_memory(error):  # the next call may have room
+                return _failure(error)
+            _TREE_OBJECTIONS[model] = _failure(error)
     return _TREE_OBJECTIONS[model]
 
 
@@ -128,8 +148,11 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
         return SEES_OTHERS
     other, example = _branches(model)
     plain = _Trial.of(model, [example], ())
+    tree = Tree([other, example])
     with cpu_attention.CpuAttention().applied():
-        merged = _Trial.of(model, Tree([other, example]), ())
+        merged = _Trial.of(model, tree, ())
+        if _ignores_positions(model, tree, merged.logits):
+            return "this architecture numbers the positions in its own way"
     (of_nodes,) = merged.gradients
     sizes = [_PREFIX_TOKENS, _BRANCH_TOKENS, _BRANCH_TOKENS]
     of_prefix, of_other, of_own = of_nodes[: sum(sizes)].split_with_sizes(sizes)
@@ -141,11 +164,19 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
     return None if is_exact else "a trial gave other gradients"
 
 
-def _objection(probe: Callable[[], str | None]) -> str | None:
-    try:
-        return probe()
-    except _TRIAL_ERRORS as error:
-        return f"a trial failed ({one_line(error)})"
+@torch.no_grad()
+def _ignores_positions(model: PreTrainedModel, tree: Tree, logits_nv: Tensor) -> bool:
+    """Whether other positions give the same logits. In 16 bits, the tolerance might hide that."""
+    batch = collate(model, [tree])
+    assert batch.positions_bs is not None and batch.wanted_n is not None
+    spread = replace(batch, positions_bs=batch.positions_bs * 2)
+    with eval_mode(model), torch.compiler.set_stance("force_eager"):
+        logits_bsv, _ = forward(model, spread)
+    return torch.equal(logits_bsv[0].index_select(0, batch.wanted_n).float(), logits_nv)
+
+
+def _failure(error: Exception) -> str:
+    return f"a trial failed ({one_line(error)})"
 
 
 def _adapter_matrices(model: PreTrainedModel) -> list[Tensor]:

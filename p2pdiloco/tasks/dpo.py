@@ -7,6 +7,7 @@ Shapes: P pairs.
 
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
 from itertools import chain
 
 import torch
@@ -88,9 +89,10 @@ class DpoTask(ChatTask):
         count = self.part_of(min(len(self.held_out), SCORE_PAIRS))
         pairs = self.held_out if thorough else self.held_out[:count]
         objective = self.objective(model)
-        tree_tokens = 0 if objection_to_trees(model) else nodes_max(model)
+        takes_trees = objection_to_trees(model) is None
+        tree_tokens = nodes_max(model) if takes_trees else 0
         rows = (Tree([pair]) if len(pair.tokens) <= tree_tokens else [pair] for pair in pairs)
-        with evaluating(model), CpuAttention().applied():
+        with evaluating(model), CpuAttention().applied() if takes_trees else nullcontext():
             margins_p = torch.cat([objective.margins([row])[0] for row in rows])
         accuracy = (1 + margins_p.sign().mean().item()) / 2
         return Score(-logsigmoid(margins_p).mean().item(), math.nan, accuracy, len(pairs))

@@ -132,3 +132,9 @@ def test_a_wrong_fused_kernel_is_switched_off(monkeypatch: pytest.MonkeyPatch) -
     kinds = torch.nn.attention.SDPBackend
     with torch.nn.attention.sdpa_kernel([kinds.MATH, kinds.FLASH_ATTENTION]):  # restores them
         assert fused_attention.try_fused_attention("cpu", 32) == () and not is_on()
+
+
+def test_a_cpu_has_room_for_as_many_tokens_again_after_a_long_prefix(runs: Runs) -> None:
+    spec, cpu = runs("llama", 1024), Device(1 << 33, cpu_threads=1)
+    fits = [plan_fit(spec, replace(cpu, prefix_tokens=n), Preferences()) for n in (0, 200, 900)]
+    assert [fit.budget.num_tokens for fit in fits] == [512, 512, 1800]

@@ -10,7 +10,7 @@ import torch
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.evaluate import is_survivable
 from p2pdiloco.learn.expert_load import ExpertCounter
-from p2pdiloco.learn.inner_loop import MicroBatchLoop
+from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
@@ -120,7 +120,7 @@ class ChangeReporter:
         return "a step ran out of memory" if has_shrunk else "there is memory for it again"
 
     def _report_remarks(self) -> None:
-        if isinstance(self._trainer, MicroBatchLoop):
+        if isinstance(self._trainer, FittedLoop):
             for text in sorted(self._trainer.remarks - self._remarks):
                 self._control.post(messages.Remarked(text))
                 self._remarks.add(text)

@@ -84,11 +84,13 @@ def _as_inputs(model: Any, tree: Nodes, tokens_BT: Tensor) -> _Inputs:
         place_T[: len(path)] = path
     nodes = torch.from_numpy(np.stack([tree.tokens, tree.positions, tree.ends]))
     tokens_1M, positions_1M, ends_1M = nodes.to(tokens_BT.device)[:, None]
-    inputs = {
+    inputs: dict[str, object] = {
         "input_ids": tokens_1M,
         "position_ids": positions_1M,
         "attention_mask": attention_mask(model, ends_1M, positions_1M),
     }
+    if getattr(model.config.get_text_config(), "output_router_logits", False):
+        inputs["output_router_logits"] = False  # RL has no balancing loss, which needs a 2D mask
     return _Inputs(inputs, torch.from_numpy(place_BT).to(tokens_BT.device))
 
 

@@ -90,8 +90,7 @@ class RlLoop(FittedLoop):
             self.shares.record_step(part, None)
             return StepResult(0.0, part.num_tokens)
         totals = totals_of(part.chosen, self._num_tokens_max)
-        with self._kernels.applied():
-            gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
+        gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
         num_tokens = self._end_step(part.num_tokens)
         if num_tokens:
             self.cursor += 1
@@ -103,17 +102,18 @@ class RlLoop(FittedLoop):
     def _accumulate(self, part: Part, totals: Totals) -> Gradient:
         num_tokens = min(self._pass_tokens_max, self.fit.micro_batch_size * self._length_max)
         batched = batches_by_prompt if self._is_pretrained else batches
-        return accumulate(
-            self.model,
-            batched(part.chosen, num_tokens),
-            totals,
-            self._loss_rules,
-            self._temperature,
-            self._reference,
-            shares_prefixes=self._shares_prefixes,
-            checkpoints=self.fit.gradient_checkpointing,
-            precision=self._precision,
-        )
+        with self._kernels.applied():
+            return accumulate(
+                self.model,
+                batched(part.chosen, num_tokens),
+                totals,
+                self._loss_rules,
+                self._temperature,
+                self._reference,
+                shares_prefixes=self._shares_prefixes,
+                checkpoints=self.fit.gradient_checkpointing,
+                precision=self._precision,
+            )
 
     def _update_reference(self) -> None:
         """Renews the reference if due. It must be called before the first step on a received

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from two_ranks import on_two_ranks
 
+from benchmarks.harness.planned_step import plain_path
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy, muon
@@ -207,7 +208,8 @@ def _compare_all(folder: str) -> None:
         _compare(_llama(), "adamw", 10, Fit("float32", 1), Path(folder))
     model, spec, fit = _lora(torch.bfloat16), InnerSpec(batch_size=2), Fit("bf16", 1)
     alone, loop = _loop(model, spec, fit), _loop(model, spec, fit, True)
-    assert loop.step().loss == pytest.approx(alone.step().loss)
+    with plain_path():  # shards have no fused layers, which round differently in bf16
+        assert loop.step().loss == pytest.approx(alone.step().loss)
 
 
 @pytest.mark.exhaustive

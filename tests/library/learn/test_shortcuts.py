@@ -1,6 +1,8 @@
 """Prefix trees, fused layers and our attention give the loss and the gradients of transformers."""
 
 import copy
+import gc
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,7 @@ from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.fused_lora import find_groups
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
+from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Fit, TokenBudget
 
@@ -182,6 +185,41 @@ def test_nothing_of_the_kernels_is_left_after_a_step_or_an_error() -> None:
         raise MemoryError
     assert state() == before
     assert transformers_loss(copy.deepcopy(model), SHORT) == transformers_loss(model, SHORT)
+
+
+def test_a_pass_that_fails_between_two_layers_of_a_group_is_freed() -> None:
+    def fail(_layer: object, inputs: tuple[torch.Tensor]) -> None:
+        raise MemoryError
+
+    model, inputs = adapted(tiny_model()), []
+    kernels, mlp = Kernels(model), model.model.layers[1].mlp
+    mlp.register_forward_pre_hook(lambda _, given: inputs.append(weakref.ref(given[0])))
+    mlp.act_fn.register_forward_pre_hook(fail)
+    with pytest.raises(MemoryError), kernels.applied():
+        transformers_loss(model, SHORT)
+    gc.collect()
+    assert inputs[0]() is None
+
+
+def test_an_adapter_that_peft_turns_off_is_off() -> None:
+    model = adapted(tiny_model())
+    with without_adapter(model):
+        expected = transformers_loss(model, SHORT).item()
+    with Kernels(model).applied():
+        model.model.layers.apply(lambda each: getattr(each, "enable_adapters", bool)(False))
+        assert transformers_loss(model, SHORT).item() == pytest.approx(expected)
+
+
+def test_a_probe_that_runs_out_of_memory_is_repeated() -> None:
+    model = tiny_model()
+    with model.model.norm.register_forward_hook(lambda *_: torch.empty(1 << 60)):
+        assert objection_to_trees(model)
+    assert objection_to_trees(model) is None
+
+
+def test_positions_that_are_ignored_are_noticed_in_16_bits() -> None:
+    model = tiny_model("mpt").bfloat16()
+    assert objection_to_trees(model)
 
 
 def test_compiled_layers_are_left_to_the_compiler(monkeypatch: pytest.MonkeyPatch) -> None:

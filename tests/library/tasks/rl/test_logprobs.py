@@ -32,6 +32,7 @@ def gradient(model: torch.nn.Module, logprobs_BT: torch.Tensor) -> torch.Tensor:
         ("mistral", {"sliding_window": 8}),
         ("gemma2", {"final_logit_softcapping": 0.5, "head_dim": 16}),
         ("bloom", {}),
+        ("mixtral", {"num_local_experts": 4, "output_router_logits": True}),
     ],
 )
 def test_they_are_those_of_a_plain_pass(
