@@ -23,7 +23,8 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     node = Stub(strategy=Stub(tokens_merged=100), ending=Stub(explanation="confirmed"))
     observer = Observer.__new__(Observer)
     observer.shell, observer.why_unscored = Stub(node=node, finished=finished), why_unscored
-    observer.concluded = asyncio.Event()
+    observer.concluded, woken = asyncio.Event(), asyncio.Event()
+    observer._evaluations = Stub(wake_up=woken.set)
     observer._peer = Stub(options=replace(options_of(FOLLOWED, tmp_path), say=said.append))
     observer._evaluator = evaluator = Stub(
         save_choice=lambda: asyncio.sleep(0), is_up_to_date=False, status=Evaluation
@@ -39,6 +40,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             assert not await concludes()
             finished.set()
             assert await concludes() == bool(why_unscored)
+            assert woken.is_set() != bool(why_unscored), "the final evaluation starts at once"
             evaluator.is_up_to_date = True
             assert await concludes() and said[-1].startswith("the run is finished after 100 ")
             finished.clear()

@@ -27,6 +27,7 @@ from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.learner.delivery import Weights
 from p2pdiloco_daemon.learner.learner import Died, LearnerEvent, Snapshot
 from p2pdiloco_daemon.learner.messages import (
+    Alive,
     CheckpointFailed,
     Evaluated,
     Fitted,
@@ -346,7 +347,7 @@ def test_a_damaged_checkpoint_is_reported_and_done_without(tmp_path: Path) -> No
         async with open_stage(tmp_path, SPEC) as stage:
             return stage.events
 
-    failed, ready, *_ = asyncio.run(life())
+    failed, ready, *_ = (each for each in asyncio.run(life()) if not isinstance(each, Alive))
     assert isinstance(failed, CheckpointFailed) and CHECKPOINT_NAME in failed.reason
     assert isinstance(ready, Ready) and ready.step == 0
 
