@@ -18,6 +18,12 @@ swarm's loss, interpolated in the same way, over the time until a member has the
 
     python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --defaults 0.3
     python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
+
+`--drawn` runs random groups of 3 to 16 members (`benchmarks.convergence.drawn_groups`), each beside
+its faster half. Without a number, these are the ten groups that are reported.
+
+    python -m benchmarks.worth --gsm8k train.jsonl --drawn
+    python -m benchmarks.worth --gsm8k train.jsonl --drawn 5 --seeds 7
 """
 
 import argparse
@@ -36,6 +42,7 @@ from benchmarks.convergence import worth_plot, worth_runs
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, LEARNING_RATE, Alone
 from benchmarks.convergence.adapter_report import adapter_report, arm_name, rungs_of, worth
 from benchmarks.convergence.adapter_runs import AdapterJob
+from benchmarks.convergence.drawn_groups import REPORTED_GROUPS, drawn_cells
 from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
 from p2pdiloco.spec import DEFAULTS
@@ -146,6 +153,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--cache", type=Path, default=CACHE, help="keeps their pretrained model")
     parser.add_argument("--compile", action="store_true", help="their steps, with a C++ compiler")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--drawn", nargs="?", const=0, type=int, help="groups for each seed")
     parser.add_argument("--only", choices=("ladder", "swarm"))
     parser.add_argument("--report", action="store_true", help="only write what is stored")
     parser.add_argument("--try", dest="settings", nargs="*", metavar="TABLE.KEY=JSON")
@@ -155,7 +163,8 @@ def _arguments() -> argparse.Namespace:
     if unknown := set(arguments.cells) - set(known):
         parser.error(f"there is no cell {min(unknown)}; choose from {', '.join(known)}")
     adapts = ADAPTER_CELLS.keys() & arguments.cells or "lora" in (arguments.try_rung or ())
-    if (adapts or arguments.gsm8k) and not (arguments.gsm8k and arguments.gsm8k.is_file()):
+    needs_data = adapts or arguments.gsm8k or arguments.drawn is not None
+    if needs_data and not (arguments.gsm8k and arguments.gsm8k.is_file()):
         parser.error("the cells lora-... need --gsm8k FILE, with GSM8K's training set")
     arguments.cells = arguments.cells or (known if arguments.gsm8k else list(CELLS))
     return arguments
@@ -185,6 +194,16 @@ def _measure_adapters(arguments: argparse.Namespace, job: AdapterJob, name: str)
             _measure(output, arm_name(name, defaults), seed, run, {"spec": spec, "cell": cell})
 
 
+def _measure_drawn(arguments: argparse.Namespace, job: AdapterJob, seed: int) -> None:
+    for index in range(arguments.drawn or REPORTED_GROUPS.get(seed, 1)):
+        for name, cell in drawn_cells(seed, index).items():
+            for defaults in arguments.defaults:
+                spec = job.spec(cell.steps * cell.limit, seed, defaults, {})
+                run = partial(job.swarm, cell, spec)
+                used = {"spec": spec, "cell": cell}
+                _measure(arguments.output, arm_name(name, defaults), seed, run, used)
+
+
 def main() -> None:
     arguments = _arguments()
     torch.set_num_threads(1)
@@ -200,6 +219,10 @@ def main() -> None:
             return
         rung = Rung(int(batch), float(factor))
         print(name, k, worth_runs.data_parallel(JOBS[name], int(k), rung, TUNING_SEED))
+        return
+    if arguments.drawn is not None:
+        for seed in arguments.seeds:
+            _measure_drawn(arguments, adapters, seed)
         return
     for name in arguments.cells:
         if name in ADAPTER_CELLS:

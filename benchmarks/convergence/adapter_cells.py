@@ -72,6 +72,13 @@ _QLORA = AdapterCell(steps=150, slowness=6)
 ADAPTER_CELLS = {
     "qlora-4": _QLORA,
     "qlora-unequal": replace(_QLORA, speeds=_UNEQUAL),
+    "qlora-8": replace(_QLORA, speeds=(1.0,) * 8),
+    "qlora-16": replace(_QLORA, speeds=(1.0,) * 16),
+    "qlora-club": replace(
+        _QLORA,
+        speeds=(1.0, 1.0, 0.6, 0.6, 0.4, 0.4, 0.3, 0.3, 0.2, 0.2, 0.1, 0.1),
+        uplinks_mbit_s=(20, 40, 10, 20, 10, 40, 5, 20, 10, 5, 20, 10),
+    ),
     "lora-unequal": AdapterCell(speeds=_UNEQUAL),
     "lora-unequal-relayed": AdapterCell(speeds=_UNEQUAL, is_relayed=True),
     "lora-pair": AdapterCell(speeds=(1.0, 0.5)),
