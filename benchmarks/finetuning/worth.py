@@ -1,7 +1,7 @@
 """How much faster than one tuned machine do four members fine-tune a real model with LoRA?
 
     python -m benchmarks.finetuning.worth gsm8k-train.jsonl alone --time 100 --rate 1e-3
-    python -m benchmarks.finetuning.worth gsm8k-train.jsonl virtual --defaults 0.3
+    python -m benchmarks.finetuning.worth gsm8k-train.jsonl virtual --members 8 --steps 50
     python -m benchmarks.finetuning.worth gsm8k-train.jsonl daemons
 
 This is the cell lora-4-at-20 of `benchmarks.worth`, with SmolLM2-135M on GSM8K in place of the toy.
@@ -32,7 +32,7 @@ import torch
 
 from benchmarks.convergence.adapter_report import speed_up
 from benchmarks.finetuning.worth_daemons import run_daemons, uplink_mbit_s
-from benchmarks.finetuning.worth_runs import CELL, MEMBERS, Job, Workload
+from benchmarks.finetuning.worth_runs import CELL, FIT, MEMBERS, Job, Workload
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.spec import DEFAULTS, InnerSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -90,10 +90,11 @@ def _is_alone(arm: Mapping[str, Any]) -> bool:
 def _names(workload: Workload, options: argparse.Namespace) -> tuple[str, str]:
     """Returns the keys under which the workload and its arm are stored."""
     group = (
-        f"{Path(workload.model).name}, {workload.problems} problems, {workload.steps} steps each, "
+        f"{Path(workload.model).name}, {workload.problems} problems, "
         f"batch {workload.batch_size}, seed {workload.seed}"
     )
-    arm = f"for {options.time}" if options.arm == "alone" else f"with {options.defaults}"
+    swarm = f"with {options.defaults}, {options.members} members of {workload.steps} steps"
+    arm = f"for {options.time}" if options.arm == "alone" else swarm
     tuned = [f"{key} {value:g}" for key in ("rate", "beta1") if (value := getattr(options, key))]
     return group, ", ".join([f"{options.arm} {arm}", *tuned])
 
@@ -120,6 +121,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--model", default=CHAT_MODEL)
     parser.add_argument("--problems", type=int, default=750, help="use so many of the shortest")
     parser.add_argument("--steps", type=int, default=100, help="of each member")
+    parser.add_argument("--members", type=int, default=len(MEMBERS), help="of the arm virtual")
     parser.add_argument("--batch-size", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--defaults", default=DEFAULTS, help="the swarm's recipe")
@@ -129,7 +131,10 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--step-s", type=float, default=4.0, help="the pace of real learners")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the daemons' logs")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.members != len(MEMBERS) and options.arm != "virtual":
+        parser.error("only the arm virtual takes --members")
+    return options
 
 
 def main() -> None:
@@ -143,7 +148,8 @@ def main() -> None:
     torch.set_num_threads(1)
     stamp = {"commit": commit(), "workload": asdict(workload)}
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
-        spec, result = _measure(Job(workload, options.data, Path(scratch)), options)
+        job = Job(workload, options.data, Path(scratch), (FIT.precision,) * options.members)
+        spec, result = _measure(job, options)
     stored = read_json(path)
     stored.setdefault(group, {})[arm] = result | stamp
     spec = spec.model_copy(update={"data": spec.data.model_copy(update={"eval_paths": ()})})

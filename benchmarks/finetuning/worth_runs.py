@@ -76,8 +76,8 @@ class Job:
         spec = _build(draft, directory := self.scratch / "first").spec
         cost = measured_cost(_trainer(spec, directory, "timed", FIT.precision))
         trainers = {
-            name: _trainer(spec, directory, name, precision)
-            for name, precision in zip(MEMBERS, self.precisions, strict=False)
+            f"m{i}": _trainer(spec, directory, f"m{i}", precision)
+            for i, precision in enumerate(self.precisions)
         }
         nodes = VirtualSwarm(
             self.scratch / "members", spec, genesis_anchors(directory, spec), spec.seed
