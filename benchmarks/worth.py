@@ -28,6 +28,7 @@ its faster half. Without a number, these are the ten groups that are reported.
 
 import argparse
 import fcntl
+import gc
 import json
 import statistics
 import tempfile
@@ -49,6 +50,8 @@ from p2pdiloco.spec import DEFAULTS
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 ONE_SEED_FROM = 16
+GC_THRESHOLD = 50_000
+"""Nodes allocate much, and each full collection would go through all objects of torch."""
 CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"
 
 
@@ -207,6 +210,7 @@ def _measure_drawn(arguments: argparse.Namespace, job: AdapterJob, seed: int) ->
 def main() -> None:
     arguments = _arguments()
     torch.set_num_threads(1)
+    gc.set_threshold(GC_THRESHOLD)
     if arguments.report:
         _write_report(arguments.output)
         return
@@ -224,6 +228,10 @@ def main() -> None:
         for seed in arguments.seeds:
             _measure_drawn(arguments, adapters, seed)
         return
+    _measure_cells(arguments, adapters)
+
+
+def _measure_cells(arguments: argparse.Namespace, adapters: AdapterJob) -> None:
     for name in arguments.cells:
         if name in ADAPTER_CELLS:
             _measure_adapters(arguments, adapters, name)

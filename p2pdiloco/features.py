@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal, TypeAlias, get_args
 
-Rules: TypeAlias = Literal["0.3", "0.4", "0.5"]
+Rules: TypeAlias = Literal["0.3", "0.4", "0.5", "0.6"]
 """The release whose rounds a run keeps, oldest first."""
 
 
@@ -72,6 +72,13 @@ class Features:
     knows_prompt_defaults: bool
     """In RL, tools are listed after the template's default system message, and not in its place.
     That message is not searched for a date."""
+    streams_merges: bool
+    """Contributions are pulled as they are reported, good uplinks lead most rounds, and a merge is
+    passed down a tree while it arrives. The plan fills the uplinks and relays of that tree."""
+    keeps_fast_pace: bool
+    """No round is lengthened for a slow learner or uplink, and late work is weighted by its age."""
+    scales_outer_only: bool
+    """With an outer EMA, the outer step alone follows the number of members."""
 
 
 @cache
@@ -106,4 +113,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         exports_best=since("0.5") or protocol >= 9,
         seeds_tasks=since("0.5"),
         knows_prompt_defaults=protocol >= 10,
+        streams_merges=plans_rounds and since("0.6"),
+        keeps_fast_pace=plans_rounds and since("0.6"),
+        scales_outer_only=plans_rounds and since("0.6"),
     )

@@ -63,16 +63,16 @@ class AdapterJob:
     def alone(self, steps: int, settings: Alone, seed: int) -> dict[str, Any]:
         """Trains for the time of so many steps of the default batch."""
         keys = {f"inner.{key}": value for key, value in vars(settings).items()}
-        spec, [trainer] = self._trainers(self.spec(steps, seed, "0.3", keys), ["m0"])
+        spec, [trainer] = self.trainers(self.spec(steps, seed, "0.3", keys), ["m0"])
         _train(trainer, spec, steps * BATCH_SIZE // settings.batch_size)
-        return {"loss": self._loss(trainer), **vars(settings)}
+        return {"loss": self.loss(trainer), **vars(settings)}
 
     def swarm(self, cell: AdapterCell, spec: RunSpec) -> dict[str, Any]:
         names = [f"m{i}" for i in range(len(cell.speeds))]
-        spec, trainers = self._trainers(spec, names)
+        spec, trainers = self.trainers(spec, names)
         facts, anchors = play(cell, spec, trainers, self._scale)
         install(trainers[0], anchors)
-        return {"loss": self._loss(trainers[0]), **facts}
+        return {"loss": self.loss(trainers[0]), **facts}
 
     @staticmethod
     def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
@@ -89,7 +89,7 @@ class AdapterJob:
         }
         return with_settings(tree, settings)
 
-    def _trainers(self, draft: RunSpec, names: list[str]) -> tuple[RunSpec, list[InnerLoop]]:
+    def trainers(self, draft: RunSpec, names: list[str]) -> tuple[RunSpec, list[InnerLoop]]:
         model = self._adapted(draft)
         spec = with_layout_of(model, draft)
         streams = (TextStream(self._text, LENGTH, spec.seed, name) for name in names)
@@ -104,7 +104,7 @@ class AdapterJob:
         add_adapter(model := copy.deepcopy(self._base), spec.adapter, spec.seed)
         return model
 
-    def _loss(self, trainer: InnerLoop) -> float:
+    def loss(self, trainer: InnerLoop) -> float:
         return round(held_out_loss(trainer.model, self._text, LENGTH, BLOCK_BYTES // LENGTH - 1), 4)
 
     @cached_property
@@ -159,7 +159,7 @@ def play(
         nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
 
         async def scenario() -> tuple[dict[str, Any], list[Vector]]:
-            nodes.start(*members, _first_peer(cell, names))
+            nodes.start(*members, _first_peer(cell, spec, names))
             async with asyncio.TaskGroup() as absences:
                 for member, share in zip(members, cell.away, strict=False):
                     absences.create_task(_stay_away(nodes, member, share, run_s))
@@ -181,7 +181,7 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
     weighed = layout.model_copy(update={"num_parameters": REAL_VALUES})
     spec = draft.with_genesis(layout).model_copy(update={"genesis": weighed})
     names, step_s = [f"m{i}" for i in range(len(cell.speeds))], STEP_S * cell.slowness
-    mbit_s = _announced_mbit_s(cell, names, names[0])
+    mbit_s = _announced_mbit_s(cell, spec, names, names[0])
 
     @cache
     def of(speeds: tuple[float, ...]) -> float:
@@ -202,7 +202,7 @@ def _member(cell: AdapterCell, spec: RunSpec, index: int, trainer: InnerLoop) ->
     names = [f"m{i}" for i in range(len(cell.speeds))]
     batch_s = STEP_S * cell.slowness / cell.speeds[index]
     step_s = batch_s * spec.inner.step_examples / BATCH_SIZE
-    uplink = _announced_mbit_s(cell, names, names[index])
+    uplink = _announced_mbit_s(cell, spec, names, names[index])
     member = Member(names[index], trainer, step_s, uplink_mbit_s=uplink)
     if cell.late:
         member = replace(member, loading_s=cell.late[index] * cell.steps * STEP_S * cell.slowness)
@@ -220,17 +220,19 @@ async def _stay_away(nodes: VirtualSwarm, member: Member, share: float, run_s: f
     nodes.start(member)
 
 
-def _first_peer(cell: AdapterCell, names: list[str]) -> Member:
+def _first_peer(cell: AdapterCell, spec: RunSpec, names: list[str]) -> Member:
     """As a relay it announces its own part, and has its whole uplink for what it passes on."""
 
     def announce(shell: NodeShell) -> None:
-        shell.node.state.uplink_mb_s = GOODPUT * _announced_mbit_s(cell, names, FIRST_PEER) / 8
+        shell.node.state.uplink_mb_s = (
+            GOODPUT * _announced_mbit_s(cell, spec, names, FIRST_PEER) / 8
+        )
 
     member = Member(FIRST_PEER, None, uplink_mbit_s=cell.uplink_mbit_s)
     return replace(member, tamper=announce) if cell.is_relayed else member
 
 
-def _announced_mbit_s(cell: AdapterCell, names: list[str], me: str) -> float:
+def _announced_mbit_s(cell: AdapterCell, spec: RunSpec, names: list[str], me: str) -> float:
     """Returns the uplink, or the share of the relay's to which a daemon would hold itself."""
     own = dict(zip(names, cell.uplinks_mbit_s, strict=False)).get(me, cell.uplink_mbit_s)
     if not cell.is_relayed:
@@ -238,5 +240,6 @@ def _announced_mbit_s(cell: AdapterCell, names: list[str], me: str) -> float:
     uplink, others = cell.uplink_mbit_s * 1e6 / 8, {FIRST_PEER, *names} - {me}
     load = RelayLoad(uplink=uplink, users=frozenset(names), is_dedicated=False)
     routes = {peer: [] if FIRST_PEER in (me, peer) else [FIRST_PEER] for peer in others}
-    share = tightest_share(me, uplink, {FIRST_PEER: load}, routes)
+    observers = {FIRST_PEER} - {me} if spec.features.streams_merges else set()
+    share = tightest_share(me, uplink, {FIRST_PEER: load}, routes, observers)
     return min(own, (share.rate if share else uplink) * 8 / 1e6)

@@ -17,10 +17,12 @@ from typing import Protocol, TypeVar, cast
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco_bootstrap.http.peer_api import Contribution, GossipSource, MixVector, RecordsPage
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body, FilePart
 from p2pdiloco_daemon.peers.client import (
     CHUNKS_IN_FLIGHT_MAX,
     MESSAGE_TIMEOUT_S,
+    STREAM_IDLE_TIMEOUT_S,
     Busy,
     Chunk,
     Exchange,
@@ -35,6 +37,8 @@ HTTP_BYTES = 90
 SEGMENT_BYTES, PACKET_HEADER_BYTES = 1448, 66
 GOODPUT = SEGMENT_BYTES / (SEGMENT_BYTES + PACKET_HEADER_BYTES)
 TURN_S = 0.05
+PIECE_SHARE = 0.9
+"""A piece of a stream fills this share of a turn. The rest is for headers and acknowledgements."""
 FRAMING_BYTES = 29
 """The header of a payload, and the length and zstd header of its first piece."""
 
@@ -44,6 +48,7 @@ class Content(Protocol):
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
     async def merge(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    def arriving_merge(self, digest: str) -> GrowingBody | None: ...
     async def state(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def contribution(
@@ -112,6 +117,23 @@ class VirtualNetwork:
         await self._carry(peer, me, num_bytes)
         await asyncio.sleep(self.latency_s)
 
+    async def stream(self, me: str, peer: str, source: GrowingBody, target: GrowingBody) -> None:
+        """Carries a response of `peer` in pieces of one turn, each as soon as `peer` has it."""
+        byte_weight = self.weight_of(source.data) / source.num_bytes
+        turn_bytes = max(SEGMENT_BYTES, PIECE_SHARE * self._link(peer).rate * TURN_S)
+        piece_bytes = max(1, int(min(source.num_bytes, turn_bytes / byte_weight)))
+        start = 0
+        while start < source.num_bytes:
+            piece = await source.read(start, start + piece_bytes)
+            await self._carry(peer, me, round(len(piece) * byte_weight))
+            if self.hung & {me, peer} or peer not in self.contents:
+                await asyncio.sleep(STREAM_IDLE_TIMEOUT_S)
+                raise Unreachable(f"{peer} is silent")
+            target.data[start : start + len(piece)] = piece
+            start += len(piece)
+            asyncio.get_running_loop().call_later(self.latency_s, target.grow_to, start)
+        await target.read(start - 1, start)
+
     def weight_of(self, payload: Sized) -> int:
         """A payload's framing does not grow with the model."""
         return len(payload) + round(max(0, len(payload) - FRAMING_BYTES) * (self.payload_scale - 1))
@@ -179,6 +201,20 @@ class VirtualExchange(Exchange):
         vector = await self._pulled(peer, found, max_bytes)
         self._network.mixed[self.me] += 1
         return vector
+
+    async def stream(self, peer: str, path: str, body: GrowingBody) -> None:
+        await self._network.request(self.me, peer)
+        _, _, _, fragment, version, digest, _ = path.split("/")
+        content = self._network.contents[peer]
+        source = content.arriving_merge(digest)
+        if source is None:
+            whole = _bytes_of(await content.merge(int(fragment), int(version), digest)) or b""
+            source = GrowingBody(len(whole))
+            source.data[:] = whole
+            source.grow_to(len(whole))
+        if source.num_bytes != body.num_bytes:
+            raise Refused(peer, 404, "not kept here")
+        await self._network.stream(self.me, peer, source, body)
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
         await self._network.request(self.me, donor)

@@ -30,7 +30,6 @@ from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.credentials import NEVER, Credential
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.simulation.world import EPOCH_S
 from p2pdiloco.spec import RunSpec
@@ -320,10 +319,4 @@ def _weigh_payloads(node: Node, network: VirtualNetwork) -> None:
     )
     node.state.config = replace(node.state.config, adaptive=weighed)
     announcer = node.strategy.synchronizer.announcer
-    copy_s = announcer._copy_s
-
-    def weighed_copy_s(record: Record, sender: PeerId) -> float:
-        num_bytes = network.weight_of(range(record.payload_bytes))
-        return copy_s(cast(Record, SimpleNamespace(payload_bytes=num_bytes)), sender)
-
-    vars(announcer)["_copy_s"] = weighed_copy_s
+    vars(announcer)["_bytes_of"] = lambda record: network.weight_of(range(record.payload_bytes))

@@ -42,12 +42,18 @@ class Share:
 
 
 def tightest_share(
-    me: str, measured: float, loads: Mapping[str, RelayLoad], routes: Mapping[str, Sequence[str]]
+    me: str,
+    measured: float,
+    loads: Mapping[str, RelayLoad],
+    routes: Mapping[str, Sequence[str]],
+    observers: Collection[str] = (),
 ) -> Share | None:
     """Returns the share that is below our `measured` uplink (0 if unknown), if there is one.
 
     `routes` has the relays through which we reach each member, and none for a direct connection.
     We are taken to send as much to each, so a relay for half of them allows twice its part.
+    `observers` do not train. As a relay, such a peer needs no part for itself: a merge that it
+    serves would have crossed its uplink anyway.
     """
     carried = Counter(relay for relays in routes.values() for relay in relays)
     least, shares = max(SHARE_MIN, measured / SLOWDOWN_MAX), []
@@ -59,7 +65,8 @@ def tightest_share(
             fraction = carried[relay] / max(1, len(routes))
         # A connection has two ends, and a link at the top of the probes' scale may be of any speed.
         if fraction and len(users) >= 2 and 0 < load.uplink < CAPACITY_MAX:
-            num_parts = len(users) + (not load.is_dedicated)
+            needs_own_part = not load.is_dedicated and relay not in observers
+            num_parts = len(users) + needs_own_part
             rate = max(least, load.uplink / num_parts / fraction)
             shares.append(Share(rate, relay, load.uplink, num_parts))
     return min((share for share in shares if share.rate < (measured or CAPACITY_MAX)), default=None)

@@ -96,6 +96,7 @@ class Replica:
         autoscales: bool = False,
         trend_decay: float = 0.0,
         mixes_codecs: bool = False,
+        scales_outer_only: bool = False,
     ) -> None:
         """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
         outer gradient, as of layers that the data does not reach or of rollouts with equal
@@ -117,6 +118,7 @@ class Replica:
         self._error_lookahead = error_lookahead
         self._error_decay = error_decay
         self._autoscales = autoscales
+        self._scales_outer_only = scales_outer_only
         self._trend_decay = trend_decay
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
@@ -217,6 +219,15 @@ class Replica:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
         wire, density = self.wire_of(fragment, density), _clamped(density or self._density)
         return SparseGradient(candidate, encode_parts(pieces(candidate), local.size, wire, density))
+
+    def rebased(self, local: Vector, parent: FragmentState) -> Vector:
+        """Moves values that were trained from `parent` onto the held state, which follows it.
+        Raises StaleBaseError if another version is held."""
+        base = self._held_at(parent.fragment, parent.version + 1)
+        if self.fragments[parent.fragment].holds_buffers:
+            return local  # A moved variance could be negative.
+        pairs = zip(pieces(base.anchor), differences(parent.anchor, local), strict=True)
+        return self.scratch.collect((anchor - delta for anchor, delta in pairs), local.size)
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
@@ -355,7 +366,7 @@ class Replica:
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
         is_last = delta.is_sparse != self.is_sparse and not self.mixes_codecs
         is_mean = self.fragments[fragment].holds_buffers or is_last
-        rate = (self._outer_learning_rate if rate is None else rate) * scaling.outer_factor(members)
+        rate = (self._outer_learning_rate if rate is None else rate) * self._outer_factor(members)
         rate = 1.0 if is_mean else rate
         if not self.stores_momentum:
             parts = descended(base.anchor, delta, np.float32(rate))
@@ -374,10 +385,13 @@ class Replica:
             new_anchor[:], new_momentum[:] = stepped
         return make_state(fragment, version, anchor, momentum)
 
+    def _outer_factor(self, members: float) -> float:
+        return scaling.outer_factor(members, self._scales_outer_only)
+
     def _outer_step(self, period_steps: int | None, rate: float, members: float) -> OuterStep:
         momentum = self._outer_momentum
         if decay := self._trend_decay:
-            share = scaling.trend_gain(members) / scaling.outer_factor(members)
+            share = scaling.trend_gain(members) / self._outer_factor(members)
             return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:
             return OuterStep.usual(rate, momentum)
@@ -460,6 +474,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         autoscales=spec.autoscales,
         trend_decay=spec.outer.trend_decay,
         mixes_codecs=spec.traits.rolls_out and spec.plans_rounds,
+        scales_outer_only=spec.scales_outer_only,
     )
 
 

@@ -15,10 +15,12 @@ from typing import TypeVar
 from p2pdiloco.features import Features, Rules, features_of
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
-from p2pdiloco.planning import fixed_share, scaling
+from p2pdiloco.planning import fixed_share, link_budget, scaling
+from p2pdiloco.planning.broadcast import highest_rate
 from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.planning.link_budget import DENSITY_MIN as DENSITY_MIN
 from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
+from p2pdiloco.planning.upload import SIMILAR_RATIO, UploadBudget
 
 SYNCS_PER_FULL_PERIOD = 1.25
 """The least period over a merge's duration, so that it arrives before the next is due."""
@@ -28,6 +30,9 @@ DENSITY_FILLED = 1 / 16
 """Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
 slow merge lengthens the period, whose denser payloads make the next merge slower still. Not
 so with a spreader, which passes a merge on at once."""
+SPARE_SHARE = 0.55
+"""Streamed payloads are denser only if the median uplink carries them in this share of the shortest
+period. On full links the fragments delay each other, which costs more than more values gain."""
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as that density fits, and down to this time. Each
 round also costs processor time and writes."""
@@ -39,9 +44,12 @@ GRACE_MARGIN_S = 3.0
 """The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
+AWAITED_RATIO, AWAITED_PERIOD_SHARE = 1.25, 0.25
+"""Since the rules of 0.6 they wait only for one that is about as fast as the pace, or whose update
+takes no more than this share of the period."""
 INCLUDED_RATIO = 6.0
-"""A slow learner is in a round only if it has ended a step since the last merge. Where the batch is
-divided, the period leaves time for that to one that is up to this much slower."""
+"""Under the rules of 0.5, where the batch is divided, the period leaves time for one update of a
+learner that is up to this much slower."""
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for it costs less than a snapshot per step."""
 UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
@@ -94,6 +102,10 @@ class Measurements:
     """The usual time from the opening of a round until we hold its merge."""
     scale: "Scale | None" = None
     """The swarm's size and the run's length, in a run that fills its links."""
+    serving_uplinks: Sequence[float] = ()
+    """Where merges go down a tree: the uplink with which each node can pass them on."""
+    other_learners: Sequence[tuple[float, float]] = ()
+    """The step time and the uplink of each other active learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +117,7 @@ class Scale:
     run_s: float
     """How long the whole run takes at the swarm's speed."""
     rates_follow_length: bool = False
+    rates_follow_members: bool = True
     steers: bool = True
     """Whether batch and rates follow the plan. A script's do not."""
     batch_steps: int = 1
@@ -139,6 +152,14 @@ class RoundPlan:
     """The time that the slowest member needs to upload the model at a byte per value."""
     wait_s: float = 0.0
     """The time of a round's uploads, where learners wait for them."""
+    keeps_fast_pace: bool = False
+    usual_density: float | None = None
+    """The density of a member with the planned uplink, where ours may be lower."""
+    synchronizer_density: float | None = None
+    """The density from which that of our own merges follows, if that is not `density`."""
+    stride: int = 1
+    needed_uplink: float = 0.0
+    """Those of our `Upload`."""
 
     @property
     def period_s(self) -> float:
@@ -147,7 +168,11 @@ class RoundPlan:
     @property
     def slow_step_s(self) -> float:
         """The step time beyond which a learner offers its last snapshot."""
-        return max(SLOW_MIN_S, SLOW_RATIO * self.lead_steps * self.pace_s)
+        slow_s = SLOW_RATIO * self.lead_steps * self.pace_s
+        if self.keeps_fast_pace:
+            as_fast_s = AWAITED_RATIO * self.lead_steps * self.pace_s
+            slow_s = min(slow_s, max(as_fast_s, AWAITED_PERIOD_SHARE * self.period_s))
+        return max(SLOW_MIN_S, slow_s)
 
     @property
     def grace_s(self) -> float:
@@ -200,11 +225,42 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         period_reason=period_reason,
         density=density,
         density_reason=density_reason,
+        keeps_fast_pace=payloads.features.keeps_fast_pace,
     )
+    if budget and measured.own_uplink and plan.keeps_fast_pace:
+        usual = replace(measured, own_uplink=_planned_uplink(measured))
+        usual_density, _ = _density(budget, payloads, usual, least_s, period_s)
+        plan = _with_own_upload(replace(plan, usual_density=usual_density), payloads, measured)
     if not (measured.scale and measured.scale.steers):
         return plan
     dense_s = payloads.num_values / slowest_awaited(measured)
     return scaled(replace(plan, dense_s=dense_s), measured.scale)
+
+
+def _with_own_upload(plan: RoundPlan, payloads: Payloads, measured: Measurements) -> RoundPlan:
+    """Fits the contributions of a member whose uplink is slower than the planned one."""
+    assert plan.usual_density and measured.scale
+    if measured.own_uplink >= _planned_uplink(measured):
+        return plan
+    budget = UploadBudget(
+        num_values=payloads.num_values,
+        largest_share=payloads.largest_share,
+        period_s=plan.period_s,
+        density=plan.usual_density,
+        uplink=_planned_uplink(measured),
+        merge_density=link_budget.merge_density(plan.usual_density, measured.scale.num_members),
+    )
+    throughput = sum(map(_speed, measured.steps_s))
+    own_step_s = measured.scale.own_step_s
+    work_share = _speed(own_step_s) / throughput if own_step_s else 1.0
+    similar = SIMILAR_RATIO * measured.own_uplink
+    behind_slow_links = sum(_speed(s) for s, uplink in measured.other_learners if uplink <= similar)
+    slow_links_share = work_share + behind_slow_links / throughput
+    upload = budget.upload_for(measured.own_uplink, work_share, slow_links_share)
+    plan = replace(plan, density=upload.density, synchronizer_density=plan.density)
+    if plan.times.quorum > 1 or not measured.scale.steers:
+        return plan  # A quorum may need this member, and a script cannot be told to rest.
+    return replace(plan, stride=upload.stride, needed_uplink=upload.needed_uplink)
 
 
 def pace_of(steps_s: Sequence[float], share: float = PACE_SHARE) -> float:
@@ -227,10 +283,11 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
     batches, run_steps = own / scale.batch_steps, scale.run_s / plan.pace_s
     if not scale.rates_follow_length:
         batches, run_steps = scaling.rated_batches(batches, run_steps), math.inf
+    members = scale.effective_members if scale.rates_follow_members else 1.0
     return replace(
         plan,
         batch_factor=own,
-        rate_factor=scaling.rate_factor(batches, scale.effective_members, run_steps),
+        rate_factor=scaling.rate_factor(batches, members, run_steps),
         effective_members=scale.effective_members,
         run_s=scale.run_s,
         lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
@@ -252,11 +309,26 @@ def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> 
         num_fragments=least.num_fragments,
         num_members=scale.num_members if scale else len(measured.steps_s),
         has_spreader=scale.has_spreader if scale else False,
+        is_streamed=bool(measured.serving_uplinks),
     )
 
 
 def _median_uplink(measured: Measurements) -> float:
     return max(UPLINK_MIN, statistics.median_high(measured.uplinks))
+
+
+def _planned_uplink(measured: Measurements) -> float:
+    """Returns the uplink that rounds fill: the median, or the rate of the tree if that is lower."""
+    median = _median_uplink(measured)
+    if not measured.serving_uplinks:
+        return median
+    fastest_first = sorted(measured.serving_uplinks, reverse=True)
+    return min(median, max(UPLINK_MIN, highest_rate(fastest_first)))
+
+
+def _name_of_planned_uplink(measured: Measurements) -> str:
+    is_median = _planned_uplink(measured) == _median_uplink(measured)
+    return "the median uplink" if is_median else "the swarm's forwarding rate"
 
 
 def _least_s(
@@ -267,7 +339,7 @@ def _least_s(
     steps_s, scale = least.inner_steps * pace_s, measured.scale
     if scale is None:
         return steps_s
-    room_s = budget.period_s(DENSITY_FILLED, _median_uplink(measured)) if budget else math.inf
+    room_s = budget.period_s(DENSITY_FILLED, _planned_uplink(measured)) if budget else math.inf
     updates_s = scale.pace_least_steps * steps_s
     return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
 
@@ -283,7 +355,8 @@ def _bounds(
     sync_s = measured.sync_s
     hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
-    if (scale := measured.scale) and scale.batch_steps > 1:
+    scale = measured.scale
+    if scale and scale.batch_steps > 1 and not payloads.features.keeps_fast_pace:
         slow_s = max(
             each for each in (pace_s, *measured.steps_s) if each <= INCLUDED_RATIO * pace_s
         )
@@ -291,12 +364,13 @@ def _bounds(
             included_s = hidden_s + scale.pace_least_steps * slow_s
             bounds.append((included_s, "lengthened, so that slow learners are in every round"))
     if payloads.density and measured.uplinks:
-        uplink = _median_uplink(measured)
+        uplink = _planned_uplink(measured)
         if budget:
             link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
         else:
             link_s = fixed_share.link_s(payloads.num_values, payloads.density, uplink)
-        bounds.append((link_s, f"lengthened to fit the median uplink of {mbit_s_of(uplink)}"))
+        whose = _name_of_planned_uplink(measured)
+        bounds.append((link_s, f"lengthened to fit {whose} of {mbit_s_of(uplink)}"))
     if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
         bounds.append(_dense_bound(least, payloads, measured))
     return bounds
@@ -316,7 +390,7 @@ def _density(
     least_s: float,
     period_s: float,
 ) -> tuple[float | None, str]:
-    """Returns the density that fills our uplink, or the median one, as all download our part."""
+    """Returns the density that fills our uplink, or the planned one, as all download our part."""
     density, own = payloads.density, measured.own_uplink
     if density is None:
         return None, "the run's codec is dense"
@@ -325,8 +399,12 @@ def _density(
     room_s = min(period_s, max(least_s, PERIOD_LONG_S))
     if budget is None:
         return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)
-    median = _median_uplink(measured)
+    planned = _planned_uplink(measured)
     if payloads.features.fits_payloads and not budget.has_spreader:
-        room_s = min(room_s, max(least_s, budget.period_s(DENSITY_FILLED, median)))
-    uplink, whose = (own, "this uplink") if own <= median else (median, "the median uplink")
+        spare_s = least_s
+        if budget.is_streamed:
+            spare_s *= SPARE_SHARE * _median_uplink(measured) / planned
+        room_s = min(room_s, max(spare_s, budget.period_s(DENSITY_FILLED, planned)))
+    uplink = min(own, planned)
+    whose = "this uplink" if own <= planned else _name_of_planned_uplink(measured)
     return budget.density(room_s, uplink), f"as many as fit {whose} of {mbit_s_of(uplink)}"

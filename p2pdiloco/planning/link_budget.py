@@ -8,6 +8,8 @@ import math
 from dataclasses import dataclass
 
 DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
+DENSITY_STEP = 2**-0.25
+"""Planned densities lie on a scale with four steps to each doubling."""
 DENSE = 1.0
 """The density of all values, in a dense codec. A last merge is then the learners' plain mean."""
 WIDENING_MAX = 4.0
@@ -34,6 +36,8 @@ class LinkBudget:
     num_fragments: int
     num_members: int
     has_spreader: bool
+    is_streamed: bool = False
+    """Whether the copies of a merge travel at the same time; see `broadcast.py`."""
 
     def messages_s(self, uplink: float) -> float:
         """Returns the shortest period that leaves most of this uplink, in bytes/s, to payloads."""
@@ -48,18 +52,17 @@ class LinkBudget:
     def period_for(self, ours: float, merge: float, uplink: float) -> float:
         """Returns the shortest period into which a contribution and a merge of these sizes fit."""
         # Without a spreader everybody passes on one copy, and the holders double with each.
-        passed_on, in_turn = 1.0, math.log2(self.num_members + 1)
-        if self.has_spreader:
-            passed_on, in_turn = 1 / self.num_members, 1.0
+        passed_on = 1 / self.num_members if self.has_spreader else 1.0
+        in_turn = 1.0 if self.has_spreader or self.is_streamed else math.log2(self.num_members + 1)
         mean = ours + passed_on * merge + ROUND_BYTES * self.num_fragments
         in_flight = self.largest_share * (ours + in_turn * merge)
         return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink
 
     def density(self, period_s: float, uplink: float) -> float:
-        """Returns the highest density that fits, on a scale with four steps to each doubling."""
+        """Returns the highest density that fits."""
         density = DENSITY_MAX
         while density > DENSITY_MIN and self.period_s(density, uplink) > period_s:
-            density = max(DENSITY_MIN, density * 2**-0.25)
+            density = max(DENSITY_MIN, density * DENSITY_STEP)
         return density
 
 

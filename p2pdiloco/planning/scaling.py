@@ -19,6 +19,8 @@ STEPS_PER_RUN = 2000
 SHORTNESS_MAX = 16.0
 """Rates rise as a run gets shorter, until it is this many times shorter than that."""
 BATCH_FACTOR_MAX = 256
+FRESH_PERIODS = 4.0
+"""An update that takes longer than this many periods loses weight in proportion."""
 MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
 
@@ -37,8 +39,14 @@ def effective_members(parts: Iterable[Counters]) -> float:
     return min(MEMBERS_MAX, max(1.0, total * total / math.fsum(w * w for w in weights)))
 
 
-def outer_factor(members: float) -> float:
-    """Returns the factor on the outer learning rate: members^(5/16)."""
+def outer_factor(members: float, is_outer_only: bool = False) -> float:
+    """Returns the factor on the outer learning rate.
+
+    The swarm steps about sqrt(members) times as far as one learner. If `is_outer_only`, the outer
+    step has all of that. Otherwise it has members^(5/16), and the inner rates have the rest.
+    """
+    if is_outer_only:
+        return math.sqrt(members)
     fourth = math.sqrt(math.sqrt(members))
     return fourth * math.sqrt(math.sqrt(fourth))
 
@@ -61,6 +69,11 @@ def lookahead_factor(members: float, has_trend: bool = False) -> float:
 def keep_factor(members: float) -> float:
     """Returns the factor on the work that a learner keeps while a merge is under way."""
     return 1 / math.sqrt(math.sqrt(members))
+
+
+def age_factor(periods: float) -> float:
+    """Returns the factor on an update that takes so many periods, and is that stale at its end."""
+    return FRESH_PERIODS / max(FRESH_PERIODS, periods)
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:

@@ -211,6 +211,17 @@ class CatchUp:
     donors: tuple[PeerId, ...]
     rolls_back: bool = False
     """Whether our lineage is being reverted, so that it must not return after a restart."""
+    stream_s: float = 0.0
+    """If set, the one merge is first streamed from the first donor, for at most this long, and is
+    served to others meanwhile. That donor may not have checked its bytes, so it gets no blame."""
+
+
+@dataclass(frozen=True, slots=True)
+class SkipInstall:
+    """Leave the learner on the version before our state. Until the next InstallFragment, its work
+    is offered as if it had been done on our state. No answer."""
+
+    fragment: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,7 +308,7 @@ class BlendValues:
     row: Row
 
 
-ContributionAction = PrepareContribution | DropContribution | PullContribution
+ContributionAction = PrepareContribution | DropContribution | PullContribution | SkipInstall
 AuditAction = ScreenContributions | AuditMerge | DropProof
 CheckAction = KeepFallback | DropFallback | ScoreModel
 MergeAction = MergeRound | MergeGroup | DropRound | CommitRecord

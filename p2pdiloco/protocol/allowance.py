@@ -46,12 +46,16 @@ class Allowance:
             node.do(LimitLearner(limit))
         learner, was_resting = node.learner, node.learner.is_resting
         learner.is_resting = (left == 0 or learner.at_loop_end is not None) and not node.is_ending
+        if learner.is_resting and not was_resting and learner.stepped_at < node.now:
+            learner.busy_until = learner.stepped_at + node.update_s
         if learner.is_resting or was_resting:
             learner.stepped_at = node.now
         return learner.is_resting != was_resting
 
     def _tokens_left(self) -> int | None:
         node = self._node
+        if node.cannot_help and node.learner_alive:
+            return 0
         if node.end_tokens is None or node.config.rolls_out or not node.learner_alive:
             return None
         if node.is_ending:  # it is paused, but for the one step that a dense merge may need

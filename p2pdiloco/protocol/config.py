@@ -66,6 +66,8 @@ class NodeConfig:
     """Whether the learning rates fall to zero at the run's end."""
     autoscales: bool = False
     """Whether batch, rates and outer step follow the plan and the number of members."""
+    scales_outer_only: bool = False
+    """Whether the inner rates are exempt from following the number of members."""
     batch_steps: int = 1
     """The steps into which the spec's batch is divided."""
     critical_steps: int = 0

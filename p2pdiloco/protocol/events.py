@@ -124,6 +124,7 @@ class DeclineReason(StrEnum):
     NO_NEW_STEP = "the learner has not finished a step since the last merge"
     NOT_RUNNING = "the learner is not running"
     DIED = "the learner died"
+    SLOW_UPLINK = "its uplink is too slow for this round"
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +384,13 @@ class ValuesLost:
 
 
 @dataclass(frozen=True, slots=True)
+class StreamFailed:
+    """The stream of a CatchUp broke off or had wrong bytes. The CatchUp goes on by fetching."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class WrongBytes:
     """A donor sent bytes that do not match the digest that it was asked for."""
 
@@ -422,7 +430,7 @@ AuditEvent = MergeAudited | AuditFailed
 CheckEvent = FallbackKept | ModelScored
 MergeEvent = RoundMerged | GroupMerged | MergeFailed
 RolloutEvent = DispatcherIdle | CodeFailed
-QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | RolloutEvent
+QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | RolloutEvent | StreamFailed
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed

@@ -4,7 +4,13 @@ from copy import deepcopy
 from math import inf, isfinite
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import AmendLearner, InstallFragment, PauseLearner, SteerLearner
+from p2pdiloco.protocol.actions import (
+    AmendLearner,
+    InstallFragment,
+    PauseLearner,
+    SkipInstall,
+    SteerLearner,
+)
 from p2pdiloco.protocol.ledger import AFTER_END, Totals
 from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.protocol.register import FragmentProgress
@@ -40,9 +46,16 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
     assert register.chain
     if register.distrusted or node.going_back:
         return
-    if node.learner_alive and register.handed != register.chain.digest:
-        keep = node.share_to_keep(register)
-        register.handed, register.offered_for = register.chain.digest, 0
+    if not node.learner_alive or register.handed == register.chain.digest:
+        return
+    keep = node.share_to_keep(register)
+    register.has_skipped_install = keep > 0 and node.should_skip_install(register)
+    register.handed = register.chain.digest
+    register.offered_for = 0
+    if register.has_skipped_install:
+        register.installed = register.version
+        node.do(SkipInstall(register.index))
+    else:
         node.do(InstallFragment(register.index, register.version, keep, _progress(node, register)))
 
 

@@ -28,6 +28,8 @@ class Offer:
     is_dense: bool = False
     upstream: PeerId | None = None
     """The round's leader, if `synchronizer` is only its aggregator."""
+    held_until: float | None = None
+    """When a slow learner answers, if its update is about to end."""
 
     @property
     def tokens(self) -> int:
@@ -134,6 +136,8 @@ class FragmentProgress(Generic[RoundT]):
     """The witnessed merge that was last seen to follow our head."""
     first_try: tuple[int, float] = (-1, 0.0)
     """The version on which we last wanted a round with a second member, and since when."""
+    has_skipped_install: bool = False
+    """Whether the learner only counts as having `handed`; see `SkipInstall`."""
 
     @property
     def version(self) -> int:

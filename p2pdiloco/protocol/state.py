@@ -110,6 +110,8 @@ class LearnerView:
     stepped_at: float = float("-inf")
     is_resting: bool = False
     """Whether it has used its `Allowance` or ended its loop, and waits for a merge."""
+    busy_until: float = float("-inf")
+    """When the update should end that was under way as it was told to rest."""
     scoring_since: float | None = None
     """When the evaluation began that it has stopped for."""
     excused_until: float = float("-inf")
@@ -183,7 +185,7 @@ class CoreState:
     """The synchronizers that timed out although they were alive."""
     unhelpful: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
     failed_spreaders: Backoff = field(default_factory=lambda: Backoff(RETRY_MAX_S, IDLE_MAX_S))
-    """The peers that were asked to pass on a merge of ours, and did not."""
+    """The peers that were asked to pass on a merge, and did not."""
     out: list[Action] = field(default_factory=list)
     _whole: bool = False
     """Whether we have held every fragment; a state may be replaced, but is never dropped."""
@@ -219,6 +221,8 @@ class CoreState:
 
     # Kept by the strategy, and `reading` by the dealer.
     aside_until: float = float("-inf")
+    cannot_help: bool = False
+    """Whether this node only follows, as its uplink would cost more than its work adds."""
     going_back: set[int] = field(default_factory=set)
     """The fragments that have yet to reach a lineage that obeys the owner's rollback."""
     tally: Tally = field(default_factory=Tally)
@@ -266,6 +270,15 @@ class CoreState:
         """Whether the bootstrap peer is running on this node's machine."""
         known = map(self.membership.members.get, self.config.genesis_donors[:1])
         return any(m and m.alive(self.now) and self.shares_machine(m.heartbeat) for m in known)
+
+    def is_separate_observer(self, peer: PeerId) -> bool:
+        """Whether the peer does not train, and shares its machine with no member that does."""
+        member = self.membership.members.get(peer)
+        heartbeat = member.heartbeat if member else None
+        if heartbeat is None or not heartbeat.is_observer or self.shares_machine(heartbeat):
+            return False
+        machines = (each.machine for _, each in self.membership.ready(self.now))
+        return not heartbeat.machine or heartbeat.machine not in machines
 
     def credential_of(self, peer: PeerId) -> Credential | None:
         """Returns the peer's credential, if it has shown one in a run that counts by invite."""
@@ -389,7 +402,8 @@ class CoreState:
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
         is_behind = self.going_back or self.trial.is_put_off
-        return self._whole and not (self.settling or self.gone or is_behind or self.stands_aside)
+        stays_out = self.stands_aside or self.cannot_help
+        return self._whole and not (self.settling or self.gone or is_behind or stays_out)
 
     @property
     def stands_aside(self) -> bool:
@@ -432,6 +446,11 @@ class CoreState:
         members = self.plan.effective_members if self.plan else 1.0
         return self.config.batch_rule.least_steps(cost, members, self._run_steps(self.step_s))
 
+    @property
+    def update_s(self) -> float:
+        """The time that our learner takes for one update."""
+        return self.learner.steering.batch_factor * self.step_s
+
     def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
         """Returns `least_steps` of the fastest learner, whose claim is bounded as its choice is."""
         learners = [(self.step_s, self.least_steps), *((h.step_s, h.least_steps) for h in heard)]
@@ -462,6 +481,10 @@ class CoreState:
     def share_to_keep(self, register: FragmentProgress) -> float:
         """Returns the share of its unmerged work that the learner keeps when it gets the head."""
         return 0.0
+
+    def should_skip_install(self, register: FragmentProgress) -> bool:
+        """Whether the learner stays on the head's parent, so that its work can be offered."""
+        return False
 
     def local_steps(self, register: FragmentProgress) -> int:
         return register.steps if register.installed == register.version else 0

@@ -12,6 +12,7 @@ import msgpack
 from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.planning.broadcast import TREE_NODES_MAX
 from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord
 from p2pdiloco.protocol.ids import (
     OMITTED_IF_EMPTY,
@@ -37,7 +38,7 @@ sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and 
 version 5 has RL with end tokens, chats and tasks of the owner's; version 6 has rates that
 decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
 version 8 has a common start, an outer EMA, and the rules of 0.4; version 9 has the rules of 0.5;
-version 10 has a critical batch. See `p2pdiloco.features`."""
+version 10 has a critical batch and the rules of 0.6. See `p2pdiloco.features`."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
@@ -244,15 +245,26 @@ class RoundDeclined:
     """A slow member's signature as a witness, in a run that counts by invite."""
 
 
+class Descendant(NamedTuple):
+    """A node of a tree in depth-first order. The next `num_descendants` are below it."""
+
+    peer: PeerText
+    num_descendants: Count
+
+
 @dataclass(frozen=True, slots=True)
 class Committed:
     """Announces a merge record."""
 
     record: Record
     kind: Literal["committed"] = "committed"
-    route: Annotated[Literal["pass_on", "passed_on"] | None, OMITTED_IF_EMPTY] = None
+    route: Annotated[Literal["pass_on", "passed_on", "stream"] | None, OMITTED_IF_EMPTY] = None
     """pass_on: the synchronizer asks the receiver to tell and serve everybody else. passed_on: the
-    sender is doing so, and the receiver need tell nobody."""
+    sender is doing so, and the receiver need tell nobody. stream: the sender serves the merge while
+    it arrives there, and asks the receiver to do the same for `descendants`."""
+    descendants: Annotated[
+        tuple[Descendant, ...], Field(max_length=TREE_NODES_MAX), OMITTED_IF_EMPTY
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The recipes of `defaults = "0.3"` to `"0.5"`, made of the parts in `kinds.py`.
+"""The recipes of `defaults = "0.3"` and `"0.4"`, made of the parts in `kinds.py`.
 
 Files rely on their values, which a test compares with those of the releases.
 """
@@ -24,11 +24,6 @@ def recipe_of_0_4(draft: RunSpec) -> Recipe:
         return recipe | rules | kinds.planned_rl(draft)
     is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
     return recipe | rules | (kinds.scaled_adapter() if is_scaled_adapter else {})
-
-
-def recipe_of_0_5(draft: RunSpec) -> Recipe:
-    recipe = kinds.recipe_for(draft)
-    return {key: value for key, value in recipe.items() if key != "inner.critical_batch_size"}
 
 
 def _paced(base: Recipe) -> Recipe:

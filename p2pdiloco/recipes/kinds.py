@@ -19,6 +19,16 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 
 def recipe_for(draft: RunSpec) -> Recipe:
     """Chooses by model, adapter, task, rl and sync.strategy, and by no other key."""
+    recipe = recipe_of_0_5(draft)
+    if draft.rl or draft.sync.strategy != "quorum":
+        return recipe
+    recipe |= {"sync.rules": "0.6"}
+    adapts_text = draft.adapter and draft.traits.has_sequences
+    return recipe | text_adapter() if adapts_text else recipe
+
+
+def recipe_of_0_5(draft: RunSpec) -> Recipe:
+    """The recipe of `defaults = "0.5"`, on which today's builds."""
     rules, is_quorum = {"sync.rules": "0.5"}, draft.sync.strategy == "quorum"
     if draft.rl:
         return of_rl(draft) | (planned_rl(draft) if is_quorum else {}) | rules
@@ -142,13 +152,22 @@ def scaled_adapter() -> Recipe:
 
 def divided_batch() -> Recipe:
     """Fine-tuning learns more per example from small batches, so the members divide the batch.
-    Where an update has a high fixed cost, they take a larger one; see `planning/batch.py`.
     Inner momentum would hold back a slow learner's few gradients until they are stale."""
     return {
         "inner.batch_divisor": 4,
-        "inner.critical_batch_size": 32,
         "inner.betas": (0.5, 0.95),
         "sync.merge": "normalized",
+    }
+
+
+def text_adapter() -> Recipe:
+    """Where an update has a high fixed cost, members take a larger batch; see `planning/batch.py`.
+    The second moment of small batches needs a long average. Unsent work fades, because the others
+    learn much of it in the meantime."""
+    return {
+        "inner.critical_batch_size": 32,
+        "inner.betas": (0.5, 0.99),
+        "sync.error_decay": 0.97,
     }
 
 

@@ -49,7 +49,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
         case "0.4":
             return earlier.recipe_of_0_4(draft)
         case "0.5":
-            return earlier.recipe_of_0_5(draft)
+            return kinds.recipe_of_0_5(draft)
         case _:
             return kinds.recipe_for(draft)
 

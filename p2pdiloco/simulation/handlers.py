@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf, sqrt
 
+from p2pdiloco.planning.broadcast import HOP_S
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record, period_of
@@ -246,6 +247,36 @@ class ActionHandlers:
         machine.catching_up[fragment] = machine.catching_up.get(fragment, 0) + 1
         transfer = Transfer(action)
         transfer.next_item()
+        if action.stream_s:
+            self._stream(machine, transfer)
+        else:
+            self._next_chunk(machine, transfer)
+
+    def _stream(self, machine: Machine, transfer: Transfer) -> None:
+        """Takes the parent's uplink at once, although the parent may still be receiving."""
+        world = self.world
+        deadline = world.now + transfer.catch_up.stream_s
+        parent = transfer.donors[0]
+        wait_s = STALL_S
+        if self.reaches(machine, parent):
+            chunks = range(num_chunks(self._num_bytes(transfer)))
+            wait_s = max(self._carry_chunk(machine, parent, transfer) for _ in chunks)
+        wait_s = min(wait_s, transfer.catch_up.stream_s)
+        world.soon(machine, wait_s, partial(self._stream_ends, machine, transfer, deadline))
+
+    def _stream_ends(self, machine: Machine, transfer: Transfer, deadline: float) -> None:
+        """Completes a stream once the parent has the merge. A failed one becomes a fetch."""
+        world = self.world
+        parent = self.reaches(machine, transfer.donors[0])
+        if parent and not parent.lying and world.now < deadline:
+            if _has_item(parent, transfer):
+                world.compute(machine, APPLY_S, partial(self._item_arrives, machine, transfer))
+                return
+            if parent.catching_up.get(transfer.catch_up.fragment):
+                world.soon(machine, HOP_S, partial(self._stream_ends, machine, transfer, deadline))
+                return
+        world.handle(machine, events.StreamFailed(transfer.donors[0]))
+        transfer.donors.append(transfer.donors.pop(0))
         self._next_chunk(machine, transfer)
 
     def _next_chunk(self, machine: Machine, transfer: Transfer) -> None:

@@ -314,11 +314,13 @@ class World(DataPlane):
                 handlers.fetch_records(machine, action)
             case actions.CatchUp():
                 handlers.catch_up(machine, action)
-            case actions.InstallFragment() if machine.has_unheard_death:
+            case actions.InstallFragment() | actions.SkipInstall() if machine.has_unheard_death:
                 pass  # as in the daemon, since a new learner asks for all fragments
             case actions.InstallFragment(fragment, version, keep):
                 self.checkers.installing(machine, fragment, version, machine.replica[fragment])
                 self.training.install(machine, fragment, version, keep)
+            case actions.SkipInstall(fragment):
+                machine.learner.held[fragment] = machine.replica[fragment]
             case actions.OpenMix():
                 self.mixings.open(machine, action)
             case actions.FetchMix(mix, peer):

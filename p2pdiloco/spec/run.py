@@ -53,7 +53,7 @@ COMMON_START_PROTOCOL_VERSION = 8
 """The same for a run whose members wait for each other before their first step, or that has an
 outer EMA or the rules of 0.4."""
 
-RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9}
+RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10}
 """The protocol that each value of `sync.rules` needs."""
 
 CRITICAL_BATCH_PROTOCOL_VERSION = 10
@@ -314,9 +314,13 @@ class RunSpec(Section):
         """The protocol that the task, the rules, the batch, the start and the outer EMA need."""
         if self.inner.critical_batch_size:
             return CRITICAL_BATCH_PROTOCOL_VERSION
-        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
-            return RULES_PROTOCOL_VERSIONS["0.5"]
-        version = RULES_PROTOCOL_VERSIONS["0.5" if self.traits.has_reference else self.sync.rules]
+        version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
+        if (
+            self.inner.batch_divisor > 1
+            or self.sync.merge == "normalized"
+            or self.traits.has_reference
+        ):
+            return max(version, RULES_PROTOCOL_VERSIONS["0.5"])
         start = self.adapter and self.adapter.start
         has_newer_key = self.sync.wait_for or self.outer.trend_decay or start
         if version > PROTOCOL_VERSION or not has_newer_key:
@@ -336,6 +340,11 @@ class RunSpec(Section):
     def autoscales(self) -> bool:
         """Whether `inner.autoscale` is set and has an effect."""
         return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
+
+    @property
+    def scales_outer_only(self) -> bool:
+        """Whether the inner rates stay those of one machine, however many members there are."""
+        return self.features.scales_outer_only and self.outer.trend_decay > 0
 
     @property
     def has_forecast(self) -> bool:

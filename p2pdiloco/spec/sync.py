@@ -27,7 +27,8 @@ class SyncSpec(Section):
     rules: Rules = added("0.3")
     """For quorum with adaptive: the release whose rules time the rounds.
     With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner.
-    With "0.5", paced runs and scripts fill the links too."""
+    With "0.5", paced runs and scripts fill the links too.
+    With "0.6", merges are streamed, and no round is lengthened for a slow member."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
@@ -89,7 +90,7 @@ class SyncSpec(Section):
     slack_steps: int = Field(default=0, ge=0)
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
     between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
-    In adaptive rounds under the rules "0.5" it only lengthens a period, and grows with it."""
+    In adaptive rounds since the rules "0.5" it only lengthens a period, and grows with it."""
 
     @property
     def gossips(self) -> bool:

@@ -48,6 +48,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales or gossip_autoscales(spec),
+        scales_outer_only=spec.scales_outer_only,
     )
 
 

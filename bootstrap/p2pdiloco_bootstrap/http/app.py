@@ -39,6 +39,9 @@ class GenesisContent:
     async def merge(self, fragment: int, version: int, digest: str) -> None:
         return None
 
+    def arriving_merge(self, digest: str) -> None:
+        return None
+
     async def audit_input(self, fragment: int, version: int, digest: str) -> None:
         return None
 

@@ -6,6 +6,7 @@
     GET  /v1/file/{sha256}                            a file that the run's manifest lists
     GET  /v1/records/{p}?since=V                      merge records after V, and snapshots on offer
     GET  /v1/merge/{p}/{v}/{digest}                   a merge payload
+    GET  /v1/merge/{p}/{v}/{digest}/stream            the same, unchecked, while it is arriving here
     GET  /v1/state/{p}/{v}/{digest}                   a packed fragment state
     GET  /v1/contribution/{p}/{v}/{term}/{attempt}    an outer gradient; counters in headers
     GET  /v1/audit/{p}/{v}/{digest}                   a payload that a robust run's record names
@@ -31,6 +32,7 @@ from aiohttp import web
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic, new_application, send_body, sender
 
 MESSAGE_BYTES_MAX = 64 * 1024
@@ -116,6 +118,7 @@ class ContentSource(Protocol):
     async def spec(self) -> bytes: ...
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
     async def merge(self, fragment: int, version: int, digest: str) -> Body | None: ...
+    def arriving_merge(self, digest: str) -> GrowingBody | None: ...
     async def state(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def audit_input(self, fragment: int, version: int, digest: str) -> Body | None: ...
     async def contribution(
@@ -137,6 +140,7 @@ def exchange_application(
     app.router.add_get("/v1/spec", server.spec)
     app.router.add_get(f"/v1/records/{_FRAGMENT}", server.records)
     app.router.add_get(f"/v1/merge/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.merge)
+    app.router.add_get(f"/v1/merge/{_FRAGMENT}/{_VERSION}/{_DIGEST}/stream", server.merge_stream)
     app.router.add_get(f"/v1/state/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.state)
     app.router.add_get(f"/v1/audit/{_FRAGMENT}/{_VERSION}/{_DIGEST}", server.audit_input)
     app.router.add_get(
@@ -171,6 +175,10 @@ def mix_path(part: str, fragment: int, round_: int) -> str:
 
 def merge_path(fragment: int, version: int, digest: str) -> str:
     return f"/v1/merge/{fragment}/{version}/{digest}"
+
+
+def merge_stream_path(fragment: int, version: int, digest: str) -> str:
+    return f"{merge_path(fragment, version, digest)}/stream"
 
 
 def state_path(fragment: int, version: int, digest: str) -> str:
@@ -219,6 +227,12 @@ class _Server:
     async def merge(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.merge(*_content_key(request))
         return await send_body(request, _or_404(body), "merge", self.traffic)
+
+    async def merge_stream(self, request: web.Request) -> web.StreamResponse:
+        body = self.content.arriving_merge(request.match_info["digest"])
+        if body is None:
+            return await self.merge(request)
+        return await send_body(request, body, "merge", self.traffic)
 
     async def state(self, request: web.Request) -> web.StreamResponse:
         body = await self.content.state(*_content_key(request))

@@ -18,6 +18,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.bandwidth.uplink import Uplink
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.throttled_stream import ThrottledStream
@@ -119,13 +120,13 @@ def counted(active: Counter[str], peer: str) -> Iterator[None]:
 
 async def send_body(
     request: web.Request,
-    body: Body,
+    body: Body | GrowingBody,
     kind: str,
     traffic: Traffic,
     headers: dict[str, str] | None = None,
 ) -> web.StreamResponse:
     """Answers with `body`, or the part that a Range header asks for, in chunks."""
-    source = await _open(body)
+    source = body if isinstance(body, GrowingBody) else await _open(body)
     try:
         start, stop = _asked_range(request, source.num_bytes)
         response = _BodyResponse(status=206 if "Range" in request.headers else 200)
@@ -138,8 +139,10 @@ async def send_body(
         is_bulk = kind in BULK_KINDS and source.num_bytes > SMALL_BYTES
         _mark_bulk(request, is_bulk)
         while start < stop:
-            yields = traffic.uplink.must_yield(is_bulk)
-            size = await _wait_for_uplink(traffic, min(CHUNK_BYTES, stop - start), yields)
+            size = min(CHUNK_BYTES, stop - start)
+            if isinstance(source, GrowingBody):  # The uplink is charged only for what is there.
+                size = len(await source.read(start, start + size))
+            size = await _wait_for_uplink(traffic, size, traffic.uplink.must_yield(is_bulk))
             chunk = await source.read(start, start + size)
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await response.write(chunk)
@@ -152,7 +155,8 @@ async def send_body(
             request.transport.abort()
     finally:
         _mark_bulk(request, False)
-        source.close()
+        if not isinstance(source, GrowingBody):
+            source.close()
     return response
 
 

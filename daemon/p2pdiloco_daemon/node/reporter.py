@@ -227,6 +227,8 @@ class Reporter:
             num_silent=len(others) - num_alive,
             is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
             learning=rollouts[0] if rollouts else None,
+            uplink=1e6 * state.uplink_mb_s,
+            needed_uplink=state.plan.needed_uplink if state.plan and state.cannot_help else 0.0,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
@@ -267,7 +269,8 @@ class Reporter:
         return self.node.strategy.describe(plural(num_others, "other node"), activity)
 
     def _stands_still(self, learner: LearnerReport) -> bool:
-        return learner.stands_still(self.now(), self.node.state.step_s)
+        state = self.node.state
+        return not state.cannot_help and learner.stands_still(self.now(), state.step_s)
 
     # ---------------------------------------------------------------- sections
 

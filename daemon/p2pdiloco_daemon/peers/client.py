@@ -46,6 +46,7 @@ from p2pdiloco_bootstrap.http.probe_route import (
     RECEIPT_HEADER,
     UPLOAD_TIMEOUT_S,
 )
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import CHUNK_BYTES, Traffic
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_daemon.peers.checked_fetch import Check, CheckedFetch, Fetched, check_payload
@@ -62,6 +63,9 @@ HANDED_TIMEOUT_S = 90.0
 
 IDLE_TIMEOUT_S = 10.0
 """A transfer fails after this long without a byte."""
+
+STREAM_IDLE_TIMEOUT_S = 4.0
+"""A stream fails sooner, because a whole branch of its tree waits, and others have the merge."""
 
 BYTES_PER_S_MIN = 4 * 1024
 """A response times out after a minute plus its size at this rate."""
@@ -229,6 +233,12 @@ class Exchange:
         """Returns the body at `path`. Raises PeerError if it is above `max_bytes`."""
         data, _ = await self._get(peer, path, max_bytes, idle_timeout_s)
         return data
+
+    async def stream(self, peer: str, path: str, body: GrowingBody) -> None:
+        """Fills `body` from one response, unchecked, and releases its bytes as they arrive."""
+        timeout = self._timeout(peer, body.num_bytes, STREAM_IDLE_TIMEOUT_S)
+        async with self._request("GET", peer, path, timeout) as response:
+            await self._receive(peer, response, memoryview(body.data), _kind(path), body.grow_to)
 
     async def fetch(
         self,

@@ -128,6 +128,7 @@ def plan_for(
         own_uplink=uplink,
         sync_s=sync_s,
         scale=scale if _fills_links(spec) else None,
+        serving_uplinks=[uplink] * len(steps_s) if spec.features.streams_merges else (),
     )
     times, payloads = sync_times_of(spec), payloads_of(spec)
     if spec.traits.rolls_out:  # The rollouts are not timed, and would make room for more.

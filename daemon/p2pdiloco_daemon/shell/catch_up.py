@@ -1,5 +1,7 @@
 """Fetches records, snapshots and merges from donors, and applies them."""
 
+import asyncio
+import logging
 from collections.abc import Sequence
 
 from p2pdiloco.display import short_id
@@ -8,9 +10,10 @@ from p2pdiloco.optim.fragment_state import FragmentState, unpack_state
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record, unpack_record
+from p2pdiloco.protocol.lineage import Record, describe, unpack_record
 from p2pdiloco.protocol.orders import targets_of
-from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, state_path
+from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, merge_stream_path, state_path
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_daemon.peers.checked_fetch import Check, check_payload
 from p2pdiloco_daemon.peers.client import FetchFailed
 from p2pdiloco_daemon.peers.download import Download
@@ -20,6 +23,8 @@ from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
 """The most snapshots of a fragment that a donor may offer. Ours offer at most six."""
+
+logger = logging.getLogger(__name__)
 
 _Page = tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]
 
@@ -59,6 +64,9 @@ class CatchUpHandlers:
                     action.fragment, reason_of(error), diverged=isinstance(error, DivergedError)
                 )
             )
+        finally:
+            if action.stream_s:
+                self._storage.arriving_merges.pop(action.records[0].payload_digest, None)
 
     async def _built(self, fragment: int) -> events.SnapshotInfo | None:
         """Returns version 0, if this node has built it from the hub's files and has no state."""
@@ -137,15 +145,41 @@ class CatchUpHandlers:
             raise
         return checked[-1]
 
+    async def _stream(self, action: actions.CatchUp, record: Record) -> Buffer | None:
+        """Downloads a merge from our parent in its tree, and serves it to our children meanwhile.
+        Returns None if the stream fails or has other bytes."""
+        digest = record.payload_digest
+        path = merge_stream_path(record.fragment, record.version, digest)
+        body = GrowingBody(record.payload_bytes)
+        self._storage.arriving_merges[digest] = body
+        try:
+            async with asyncio.timeout(action.stream_s):
+                await self._shell.exchange.stream(action.donors[0], path, body)
+            await asyncio.to_thread(check_payload, body.data, digest)
+        except Expected as error:
+            why = reason_of(error)
+            logger.info("the stream of %s failed, so it is fetched: %s", describe(record), why)
+            self._storage.arriving_merges.pop(digest, None)
+            self._shell.post(events.StreamFailed(action.donors[0]))
+            return None
+        finally:
+            body.end()
+        return body.data
+
     async def _apply(self, action: actions.CatchUp, record: Record) -> None:
         p, version, digest = record.fragment, record.version, record.payload_digest
         if record.payload_bytes > self._storage.replica.payload_bytes_max(p):
             raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
-        payload: Buffer | None = await self._storage.merge_payload(p, version, digest)
+        donors = action.donors
+        if action.stream_s:
+            payload = await self._stream(action, record)
+            donors = (*donors[1:], donors[0])  # If the stream has failed, its sender comes last.
+        else:
+            payload = await self._storage.merge_payload(p, version, digest)
         if payload is None:
             payload = await fetch_checked(
                 self._shell,
-                action.donors,
+                donors,
                 merge_path(p, version, digest),
                 record.payload_bytes,
                 digest,

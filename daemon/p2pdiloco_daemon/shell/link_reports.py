@@ -2,11 +2,14 @@
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from math import inf
 
 from p2pdiloco.bandwidth.relay_share import Share, free_relay_share, tightest_share
 from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
 from p2pdiloco.display import short_id
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays, is_url
 from p2pdiloco_daemon.peers.capacity import measure_capacity
@@ -61,7 +64,9 @@ async def report_uplink_capacity(
             host.uplink = 1e6 * measured_mb_s
             routes = await network.routes() if host.relay_loads or host.tunnel else {}
             routes = {peer: routes[peer] for peer in members() if peer in routes}
-            at_own_relays = tightest_share(state.me, host.uplink, host.relay_loads, routes)
+            loads = host.relay_loads
+            observers = _separate_observers(state, loads)
+            at_own_relays = tightest_share(state.me, host.uplink, loads, routes, observers)
             free_relays = default_relays() if host.tunnel else ()
             at_free_relays = free_relay_share(host.uplink, routes, free_relays)
             share = min(filter(None, (at_own_relays, at_free_relays)), default=None)
@@ -70,6 +75,13 @@ async def report_uplink_capacity(
             uplink.keep_within(1e6 * share_mb_s)
             announce(measured_mb_s)
             _tell_of_limit(traffic, share, state.me)
+
+
+def _separate_observers(state: CoreState, relays: Iterable[str]) -> list[str]:
+    """Returns the relays that need no part of their uplink for themselves."""
+    if not state.config.features.streams_merges:
+        return []
+    return [relay for relay in relays if state.is_separate_observer(PeerId(relay))]
 
 
 def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:

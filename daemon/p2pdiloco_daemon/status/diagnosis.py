@@ -89,6 +89,9 @@ class Facts:
     """The members that reach the others only through this peer."""
     why_stays_relayed: str | None = None
     """Why all of its tunnels lead through a free relay."""
+    uplink: float = 0.0
+    needed_uplink: float = 0.0
+    """In bytes per second. The second is set while the first keeps this node out of the rounds."""
     stops_in_s: float | None = None
     """When a member that has lost all others stops training; 0 once it has."""
     hears_anybody: bool = False
@@ -376,6 +379,19 @@ def _cut_off(facts: Facts) -> Finding | None:
     return Finding.of(Cause.CUT_OFF, headline, why, advice.lstrip())
 
 
+def _slow_uplink(facts: Facts) -> Finding | None:
+    if not facts.needed_uplink:
+        return None
+    return Finding.of(
+        Cause.SLOW_UPLINK,
+        "This node is not training, because its uploads would slow the others down.",
+        f"It can send {8e-6 * facts.uplink:.3g} Mbit/s, and would need "
+        f"{8e-6 * facts.needed_uplink:.3g} Mbit/s. It still receives the model.",
+        "Raise its upload limit with `p2pdiloco limit`, stop other uploads, or use a faster "
+        "connection. Training then resumes by itself.",
+    )
+
+
 def _waiting_for_learner(facts: Facts) -> Finding | None:
     verb = "continues" if facts.num_ready == 1 else "continue"
     meanwhile = f"{plural(facts.num_ready, 'other node')} {verb} meanwhile."
@@ -515,6 +531,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _awaiting_start,
     _without_training,
     _cut_off,
+    _slow_uplink,
     _waiting_for_learner,
     _isolated,
     _training,

@@ -45,6 +45,7 @@ class Cause(Enum):
     FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING
     SETTLING = "settling", "Settling", "busy", NodeState.TRAINING
     CUT_OFF = "cut_off", "Waiting for the others", "warn", NodeState.ISOLATED
+    SLOW_UPLINK = "slow_uplink", "Uplink too slow", "warn", NodeState.FOLLOWING
     NO_SCRIPT = "no_script", "Waiting for a script", "busy", NodeState.FOLLOWING
     LEARNER_STARTING = "learner_starting", "Starting", "busy", NodeState.STARTING
     SCRIPT_RESTS = "script_rests", "Waiting for the script", "busy", NodeState.TRAINING

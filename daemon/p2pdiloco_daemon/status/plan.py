@@ -38,7 +38,7 @@ class Plan:
             "Grace window",
             "duration",
             "plan",
-            "(until all answer: two of the swarm's updates and a margin)",
+            "(until all answer: up to two of the swarm's updates and a margin)",
         ),
     ]
     density: Annotated[
@@ -77,8 +77,10 @@ class Plan:
     def of(
         cls, plan: RoundPlan, step_s: float, *, scales: bool = False, decay: float | None = None
     ) -> Self:
-        slow = "its last finished step, because it is much slower than the swarm"
+        slow = "its last finished step, because it is slower than the swarm"
         offers = slow if step_s > plan.slow_step_s else "its work at the end of the current step"
+        if plan.stride > 1:
+            offers = f"its work in one of {plan.stride} rounds, because its uplink is slow"
         gossips = isinstance(plan, MixPlan)
         return cls(
             batch_factor=plan.batch_factor if scales else None,

@@ -3,6 +3,7 @@
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
@@ -34,6 +35,9 @@ class NodeContent:
     async def merge(self, fragment: int, version: int, digest: str) -> Body | None:
         known = self._knows(fragment)
         return await self._storage.read_merge(fragment, version, digest) if known else None
+
+    def arriving_merge(self, digest: str) -> GrowingBody | None:
+        return self._storage.arriving_merges.get(digest)
 
     async def state(self, fragment: int, version: int, digest: str) -> Body | None:
         known = self._knows(fragment)

@@ -35,6 +35,7 @@ from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.arriving import PartialDownloads
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
@@ -96,6 +97,8 @@ class NodeStorage:
         self.num_computed = 0
         self.disk = DiskQueue(disk, keeps_budget, write_limit, clock)
         self.arrivals = PartialDownloads(store.parts, self.disk, store.scratch, worker)
+        self.arriving_merges: dict[str, GrowingBody] = {}
+        """By digest, the merges that are being streamed to us: at most one for each fragment."""
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
         self.log = LineageLog(store, replica, self.disk)
         self.fallback = Fallback(store, self.log, num)

@@ -3,8 +3,12 @@
 A member fetches the payload from the first node that announces the record to it, by one of:
 
     spreader   a peer with a fast uplink serves all; the synchronizer serves those that it misses
-    gossip     in a large swarm, every holder announces to a few random members
-    direct     in a small one, the synchronizer announces to all at once
+    stream     members pass the bytes down a tree as they arrive; see `stream_tree.py`
+    gossip     in a swarm too large for that, every holder announces to a few random members
+
+Before the rules of 0.6 there is no stream, and a swarm of up to nine nodes uses one of:
+
+    direct     the synchronizer announces to all at once
     tree       if that would queue on its uplink, every holder announces to one member at a time,
                so the holders double with each copy
 """
@@ -16,6 +20,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import weight
 from p2pdiloco.protocol.wire import Committed, Heartbeat
+from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
@@ -57,6 +62,8 @@ class Announcer:
         self._handovers: dict[int, _Handover] = {}
         self._routed: dict[int, Committed] = {}
         """By fragment, the last message that came with a route."""
+        self._waiting: dict[int, Committed] = {}
+        """By fragment, a merge that our children get once we have fetched it."""
 
     @property
     def deadline(self) -> float | None:
@@ -64,12 +71,32 @@ class Announcer:
 
     def committed(self, sender: PeerId, message: Committed) -> None:
         """Notes the route of a record, for when its merge has been applied."""
+        if message.route == "stream":
+            self._pass_down(message)
+            return
         is_allowed = message.route == "passed_on" or sender == message.record.synchronizer
         if message.route and is_allowed and self.node.config.features.saves_bandwidth:
             self._routed[message.record.fragment] = message
 
+    def _pass_down(self, message: Committed) -> None:
+        """Tells our children of a merge once, as soon as we are streaming it or hold it."""
+        record = message.record
+        register = self.node.registers[record.fragment]
+        routed = self._routed.get(record.fragment)
+        if not self.node.config.features.streams_merges or (routed and routed.record == record):
+            return
+        catch_up = register.pursuit.catch_up if register.pursuit else None
+        is_arriving = catch_up and catch_up.stream_s and catch_up.records == (record,)
+        if is_arriving or (register.chain and register.chain.head == record):
+            self._routed[record.fragment] = message
+            stream_tree.tell_children(self.node, record, message.descendants)
+        else:
+            self._waiting[record.fragment] = message
+
     def announce(self, record: Record, source: PeerId) -> None:
         """Tells others of a merge that we have made, or have just applied from `source`."""
+        if waiting := self._waiting.pop(record.fragment, None):
+            self._pass_down(waiting)
         node, routed = self.node, self._routed.get(record.fragment)
         if source == node.me and (spreader := spreader_for(node, node.uplink_of(node.me))):
             self._hand_over(record, spreader)
@@ -105,6 +132,11 @@ class Announcer:
 
     def _broadcast(self, record: Record, source: PeerId) -> None:
         node = self.node
+        if stream_tree.uses_trees(node):
+            if source == node.me:
+                descendants = stream_tree.plan_descendants(node, record, self._bytes_of(record))
+                stream_tree.tell_children(node, record, descendants)
+            return
         is_small = node.membership.tells_all(node.now)
         if is_small and self._copy_s(record, record.synchronizer) > self._tree_threshold_s():
             self._start_tree(record, source)
@@ -162,4 +194,7 @@ class Announcer:
     def _copy_s(self, record: Record, sender: PeerId) -> float:
         """Returns the sender's time to upload one copy of the merge; 0 if that is unknown."""
         uplink = self.node.uplink_of(sender) if self.node.config.adaptive else 0.0
-        return min(record.payload_bytes / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
+        return min(self._bytes_of(record) / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
+
+    def _bytes_of(self, record: Record) -> int:
+        return record.payload_bytes

@@ -2,12 +2,13 @@
 
 The plan rests on medians, which one member of several cannot move, and on the throughput, which one
 can: a GPU among laptops rightly sets the pace. So the fastest member is believed only as far as the
-merges of other synchronizers show its lead. The steps in those are screened. That takes three
+merges of other synchronizers show its speed. The steps in those are screened. That takes three
 members, so of two each believes the other, and a slow one need not lead merges to learn the pace.
 """
 
 from collections import Counter
 from dataclasses import replace
+from itertools import pairwise
 from typing import NamedTuple
 
 from p2pdiloco.planning.adaptive import STEP_MIN_S
@@ -17,10 +18,12 @@ from p2pdiloco.protocol.state import CoreState
 
 FRAGMENTS_READ, RECORDS_READ = 4, 16
 """A lead is read from the newest records of the first fragments, which span several terms."""
+SPEED_SLACK = 1.1
+"""A claim may exceed the merged speed by this factor, since merges count only whole steps."""
 
 
 class Lead(NamedTuple):
-    """A member's work as a multiple of the next member's; at least 1."""
+    """A member's work per second, or before the rules of 0.6 as a multiple of the next member's."""
 
     steps: float
     tokens: float
@@ -42,9 +45,12 @@ def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
         second = max([own, *(claim for name, claim in claims.items() if name != top)])
         if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
             return {}  # a key that counts by itself is of our own invite
+        is_timed = node.config.features.keeps_fast_pace
         if top not in leads:
-            leads[top] = lead_of(node, top)
-        return {top: min(claims[top], second * leads[top][index])}
+            leads[top] = merged_speed_of(node, top) if is_timed else lead_of(node, top)
+        shown = leads[top][index]
+        most = max(second, SPEED_SLACK * shown) if is_timed else second * shown
+        return {top: min(claims[top], most)}
 
     steps = {name: _steps_per_s(h.step_s) for name, (_, h) in heard.items()}
     for name, most in bound(_steps_per_s(node.step_s), steps, 0).items():
@@ -53,6 +59,28 @@ def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
     for name, most in bound(node.tokens_per_s, tokens, 1).items():
         heard[name] = heard[name][0], replace(heard[name][1], tokens_per_s=most)
     return list(heard.values())
+
+
+def merged_speed_of(node: CoreState, member: PeerId) -> Lead:
+    """Returns the work per second of the member's fastest key, in merges that others have led.
+
+    A merge is timed from its parent, if one synchronizer has made both and so one clock has dated
+    them. Unlike a lead, this needs no work of the others, who may be in few merges.
+    """
+    chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
+    pairs = (pair for chain in chains for pair in pairwise(chain.records[-RECORDS_READ:]))
+    steps = tokens = 0
+    elapsed_s = 0.0
+    for parent, record in pairs:
+        is_its_own = member in (record.invite, node.member_of(record.synchronizer))
+        if is_its_own or parent.synchronizer != record.synchronizer:
+            continue
+        parts = [part for part in record.contributors if node.member_of(part.peer) == member]
+        if parts and record.made_at_ms > parent.made_at_ms:
+            steps += max(part.steps for part in parts)
+            tokens += max(part.tokens for part in parts)
+            elapsed_s += (record.made_at_ms - parent.made_at_ms) / 1000
+    return Lead(steps / elapsed_s, tokens / elapsed_s) if elapsed_s else Lead(0.0, 0.0)
 
 
 def lead_of(node: CoreState, member: PeerId) -> Lead:

@@ -12,7 +12,7 @@ from p2pdiloco.protocol import events, witnesses
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
 from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.learner import LEARNER_DIED, mark_stopped
+from p2pdiloco.protocol.learner import LEARNER_DIED, hand_over, mark_stopped
 from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import targets_of
@@ -24,6 +24,8 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 NOT_IN_TIME = "ready, but not before the round closed"
 DISCOUNTED = "merged, but beyond the bounds on what counts"
 OLD_FENCE = "an old term or attempt"
+SNAPSHOT_S = 0.05
+"""The time from the end of an update until its snapshots have reached the daemon."""
 ATTEMPT_LEAP_MAX = 2**24
 """The largest jump in attempts that is accepted. A restarted node counts from 0, but timeouts would
 take years to count this far, and larger jumps could exhaust the number range."""
@@ -54,8 +56,33 @@ def round_opened(
         node.do(DropContribution(register.index))
     register.offer = offer = Offer(round_id, sender, message.opening, parent=message.parent)
     offer.is_dense, offer.upstream = message.is_dense, message.upstream
+    offer.held_until = _end_of_update_in_time(node)
     prepare_if_possible(node, register)
     return None
+
+
+def _end_of_update_in_time(node: QuorumState) -> float | None:
+    """Returns when a slow learner's next snapshot should be there, if the round has to wait that
+    long for the fast ones anyway. It answers then, whether or not the update has ended."""
+    plan = node.plan
+    if not (plan and plan.keeps_fast_pace and node.is_slow):
+        return None
+    if node.is_ending or node.learner.is_resting:
+        return None
+    ends_at = node.learner.stepped_at + node.update_s
+    is_in_time = node.now < ends_at <= node.now + plan.lead_steps * plan.pace_s
+    return ends_at + SNAPSHOT_S if is_in_time else None
+
+
+def release_held_offers(node: QuorumState) -> None:
+    """Answers the rounds for which a slow learner has waited."""
+    for register in node.registers:
+        offer = register.offer
+        if offer and offer.held_until is not None and node.now >= offer.held_until:
+            offer.held_until = None
+            prepare_if_possible(node, register)
+            if not offer.preparing:
+                failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
 
 
 def _time_invitation(node: QuorumState, register: QuorumRegister, message: RoundOpened) -> None:
@@ -118,10 +145,13 @@ def _reason_not_to_offer(
         return "the fragment has had its last merge"
     if not node.learner_alive:
         return DeclineReason.NOT_RUNNING
+    if node.sits_out(round_id):
+        return DeclineReason.SLOW_UPLINK
     if node.standstill.is_stalled and not node.is_slow:  # a slow one offers its last snapshot
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # its first step would be overwritten
-    if (node.is_slow or is_too_late) and register.installed != register.version:
+    answers_now = node.is_slow and _end_of_update_in_time(node) is None
+    if (answers_now or is_too_late) and register.installed != register.version:
         return DeclineReason.NO_NEW_STEP
     return None
 
@@ -136,11 +166,12 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
 def decline(
     node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str, parent: str = ""
 ) -> None:
-    """Declines the round. A slow learner, or one with an empty share of rollouts, still signs it as
+    """Declines the round. A slow member, or one with an empty share of rollouts, still signs it as
     a witness if `parent` is our head."""
     register, witness = node.registers[round_id.fragment], None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
     is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
+    is_at_work |= reason is DeclineReason.SLOW_UPLINK
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
@@ -162,6 +193,8 @@ def decline(
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     """Requests our contribution, once the learner holds the round's base."""
     offer = register.offer
+    if offer and offer.held_until is not None:
+        return
     if offer and not offer.preparing and register.installed == offer.round.version - 1:
         resume_for_last_step(node)
         has_stopped = node.is_ending or node.learner.is_resting
@@ -172,7 +205,9 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
         density = node.density(
             register.index, is_dense=offer.is_dense and node.ends_dense(register)
         )
-        at_once = node.is_slow and not node.learner.is_resting
+        is_busy = node.config.features.keeps_fast_pace and node.now < node.learner.busy_until
+        is_stepping = not node.learner.is_resting or (is_busy and not node.learner.at_loop_end)
+        at_once = node.is_slow and is_stepping
         node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 
@@ -230,6 +265,11 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
     register.installed, register.steps = event.version, event.kept_steps
     register.installed_at, register.loss_then = node.now, node.loss
     register.asks_for_time = False
+    if register.has_skipped_install:  # It was still taking another lineage, so it starts afresh.
+        register.has_skipped_install = False
+        register.handed = None
+        if not register.pursuit:
+            hand_over(node, register)
     prepare_if_possible(node, register)
 
 

@@ -26,6 +26,9 @@ from p2pdiloco.protocol.membership import weight
 SHARE_MEMBERS = 8
 """There is one more concurrent synchronizer per this many members, to spread the uplink load."""
 
+SHUNNING_EXPONENT = 3
+"""Half of the median uplink then leads an eighth as often. No tree is faster than its root."""
+
 SCORES_KEPT = 2**15
 """The size of the cache: eight terms of a full view, so a new member costs one new score."""
 BELOW_ONE = 1.0 - 2.0**-53
@@ -95,15 +98,21 @@ class Seats:
         self.weights: dict[PeerId, float] = {}
 
     def update(
-        self, candidates: Mapping[PeerId, float], invite_of: Callable[[PeerId], str]
+        self,
+        candidates: Mapping[PeerId, float],
+        invite_of: Callable[[PeerId], str],
+        shuns_slow: bool = False,
     ) -> list[PeerId]:
-        """Returns the invites whose keys or weights have changed."""
+        """Returns the invites whose keys or weights have changed. With `shuns_slow`, an uplink
+        below the median leads far more rarely."""
         keys: dict[PeerId, dict[PeerId, float]] = {}
         for peer, uplink_mb_s in candidates.items():
             keys.setdefault(PeerId(invite_of(peer)), {})[peer] = weight(uplink_mb_s)
         claimed = {invite: max(each.values()) for invite, each in keys.items()}
         most = statistics.median_low(claimed.values() or [0.0])
         weights = {invite: min(each, most) for invite, each in claimed.items()}
+        if shuns_slow:
+            weights = {invite: _shunned(each / most) for invite, each in weights.items()}
         changed = [
             invite
             for invite in self.keys | keys
@@ -113,6 +122,11 @@ class Seats:
         self.weights.clear()  # drawings hold this mapping
         self.weights.update(weights)
         return changed
+
+
+def _shunned(share_of_median: float) -> float:
+    """Returns a weight that uses the whole range of `weight`, whatever the median uplink is."""
+    return weight(math.inf) * share_of_median**SHUNNING_EXPONENT
 
 
 class InviteDrawing(Drawing):

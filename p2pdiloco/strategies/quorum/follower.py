@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
+from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
 from p2pdiloco.protocol import events, verdicts
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
@@ -26,7 +27,7 @@ from p2pdiloco.protocol.lineage import (
 from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor, election, lone_work
+from p2pdiloco.strategies.quorum import contributor, election, lone_work, stream_tree
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
@@ -41,6 +42,8 @@ NEWS_S = 1.0
 """In a large swarm, a node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
 """The longer wait if the synchronizer announced it, whose uplink should serve only a few."""
+STREAM_COPIES = 4
+"""A stream gets the time in which its synchronizer could upload this many copies, and more."""
 AUDITED_LAG = 3
 """The number of newest replayed merges that a node may audit."""
 
@@ -65,7 +68,7 @@ class Follower(StateFetcher):
 
     # ---------------------------------------------------------------- learning of newer versions
 
-    def committed(self, sender: PeerId, record: Record) -> None:
+    def committed(self, sender: PeerId, record: Record, is_streamed: bool = False) -> None:
         """Applies the next record at once, and asks for the lineage of any other heavier one."""
         node, register = self.node, self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
@@ -87,14 +90,16 @@ class Follower(StateFetcher):
             case Verdict.KNOWN:
                 return
             case Verdict.EXTENDS if not register.distrusted:
-                self._extend(register, sender, record)
+                self._extend(register, sender, record, is_streamed)
             case Verdict.LIGHTER:
                 node.refuse("a record of an older version or a lighter lineage")
                 node.tell_head(sender, register)
             case Verdict.AHEAD | Verdict.HEAVIER | Verdict.EXTENDS:
                 self.ask(register, sender)
 
-    def _extend(self, register: QuorumRegister, sender: PeerId, record: Record) -> None:
+    def _extend(
+        self, register: QuorumRegister, sender: PeerId, record: Record, is_streamed: bool
+    ) -> None:
         chain = register.chain
         assert chain
         if register.pursuit:
@@ -106,7 +111,24 @@ class Follower(StateFetcher):
             return
         self.synchronizer.give_up(register, f"{short_id(record.synchronizer)} committed it first")
         if register.busy or not self._is_full():
-            self._start_catch_up(register, None, (record,), sender)
+            stream_s = self._stream_s(sender, record) if is_streamed else 0.0
+            self._start_catch_up(register, None, (record,), sender, stream_s=stream_s)
+
+    def _stream_s(self, parent: PeerId, record: Record) -> float:
+        """Returns how long a stream may take, or 0 to fetch the merge instead. The time is
+        generous, since a fetch would start anew."""
+        node = self.node
+        if not node.config.features.streams_merges or stream_tree.has_failed_lately(node, parent):
+            return 0.0
+        root_uplink = max(UPLINK_MIN, node.uplink_of(record.synchronizer) or UPLINK_ASSUMED)
+        copies_s = STREAM_COPIES * record.payload_bytes / root_uplink
+        return self.synchronizer.timing.stall_timeout_s() / 2 + copies_s
+
+    def stream_failed(self, parent: PeerId) -> None:
+        """Avoids the parent's streams for a while. It gets no ban, as the fault may be above it."""
+        node = self.node
+        if not stream_tree.has_failed_lately(node, parent):
+            node.failed_spreaders.begin(node.member_of(parent), node.now)
 
     def _is_small(self) -> bool:
         """Whether the swarm is so small that a synchronizer serves its merge to everybody."""
@@ -241,6 +263,7 @@ class Follower(StateFetcher):
         records: tuple[Record, ...],
         source: PeerId,
         lineage: tuple[Record, ...] | None = None,
+        stream_s: float = 0.0,
     ) -> None:
         lineage = records if lineage is None else lineage
         target = lineage[-1] if lineage else None
@@ -252,6 +275,7 @@ class Follower(StateFetcher):
             records=records,
             donors=self._donors(register, source, target),
             rolls_back=register.revert is not None,
+            stream_s=stream_s,
         )
         register.pursuit = PendingCatchUp(catch_up, lineage, source)
         self.synchronizer.give_up(register, "a newer version is being fetched")
@@ -299,6 +323,10 @@ class Follower(StateFetcher):
             register.pursuit = None
             node.note(_describe_catch_up(register, pursuit))
             node.unhelpful.forgive(pursuit.source)
+            if pursuit.catch_up.stream_s and not stream_tree.has_failed_lately(
+                node, pursuit.source
+            ):
+                node.failed_spreaders.forgive(node.member_of(pursuit.source))
             register.due_since = None
             self.check.reached(register)
             hand_over(node, register)

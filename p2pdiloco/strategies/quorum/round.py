@@ -75,6 +75,8 @@ class Round:
     """The invite of each invited key, if the round needs two members."""
     bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
     """The signatures of those who have declined, but witness the round."""
+    requested: set[PeerId] = field(default_factory=set)
+    """Those whose contribution we have begun to pull, which may be before the round closes."""
 
     def is_enough(self, peers: Collection[PeerId]) -> bool:
         has_two = len({self.invites.get(peer) for peer in (*peers, *self.bystanders)}) > 1
@@ -117,7 +119,7 @@ class Round:
 
     def report(self, peer: PeerId, report: ContributionReady, now: float) -> bool:
         """Records a report, and returns whether it completes the quorum."""
-        if peer not in self.invited:
+        if peer not in self.invited or peer in self.requested:
             return False
         if self.stage is not RoundStage.GATHERING:
             if peer not in self.reports:
@@ -141,6 +143,7 @@ class Round:
                 self.bystanders[peer] = witness
             self.refused[peer] = reason
             self.reports.pop(peer, None)
+            self.pulled.pop(peer, None)
             if not self.is_enough(self.reports):
                 self.quorum_at = self.grace_until = None
 
@@ -173,15 +176,19 @@ class Round:
     def close(self, admitted: Sequence[PeerId], reason: str, now: float, pull_s: float) -> None:
         self.stage, self.reason, self.closed = RoundStage.PULLING, reason, now
         self.admitted = tuple(admitted)
+        self.requested.update(admitted)
         self.pull_deadline = now + pull_s
 
     def pull_done(self, peer: PeerId, pulled: Pulled) -> None:
-        if self.stage is RoundStage.PULLING and peer in self.admitted and peer not in self.refused:
+        if self._is_pulling(peer) and peer not in self.refused:
             self.pulled[peer] = pulled
 
     def pull_failed(self, peer: PeerId, reason: str) -> None:
-        if self.stage is RoundStage.PULLING and peer in self.admitted and peer not in self.pulled:
+        if self._is_pulling(peer) and peer not in self.pulled:
             self.refused[peer] = reason
+
+    def _is_pulling(self, peer: PeerId) -> bool:
+        return self.stage is not RoundStage.MERGING and peer in self.requested
 
     def pulls_open(self) -> list[PeerId]:
         return [p for p in self.admitted if p not in self.pulled and p not in self.refused]

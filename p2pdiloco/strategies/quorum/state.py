@@ -6,18 +6,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import product
+from math import inf
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.planning import adaptive, scaling
 from p2pdiloco.planning.link_budget import DENSE, PERIOD_LONG_S, merge_density
 from p2pdiloco.planning.rollouts import plan_waits
+from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import claims, election
+from p2pdiloco.strategies.quorum import claims, election, stream_tree
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
@@ -90,6 +92,7 @@ class QuorumState(CoreState):
     """When any synchronizer last invited us to a version for the first time."""
     work_s: float = 0.0
     """In an RL run: the time from our receipt of a version until its round opened, last time."""
+    _too_slow_since: float = inf
 
     @cached_property
     def trust(self) -> OpenTrust:
@@ -119,18 +122,37 @@ class QuorumState(CoreState):
             heartbeat for _, heartbeat in self.with_capped_speeds(self.membership.ready(self.now))
         ]
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
+        scale = self._scale(heard) if self.config.fills_links else None
+        has_tree = scale and not scale.has_spreader and stream_tree.uses_trees(self)
         measured = adaptive.Measurements(
             steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=self.uplink_of(self.me),
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
-            scale=self._scale(heard) if self.config.fills_links else None,
+            scale=scale,
+            serving_uplinks=self._serving_uplinks() if has_tree else (),
+            other_learners=[(h.step_s, 1e6 * h.uplink_mb_s) for h in heard if h.step_s],
         )
         if self.config.rolls_out:
             times, num_members = self.config.times, len(heard) + self.ready
             self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
         elif measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
+        self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
+
+    def _review_help(self, is_too_slow: bool) -> None:
+        """Takes this node out of the rounds while its uplink is steadily too slow for them."""
+        self._too_slow_since = min(self._too_slow_since, self.now) if is_too_slow else inf
+        cannot_help = self.now >= self._too_slow_since + HELPLESS_S
+        if cannot_help and not self.cannot_help:
+            self.note("this node's uplink is too slow for the rounds, so it only follows them")
+        elif self.cannot_help and not cannot_help:
+            self.note("this node takes part in the rounds again")
+        self.cannot_help = cannot_help
+
+    def _serving_uplinks(self) -> list[float]:
+        others = (stream_tree.serving_uplink(self, m) for m in self.membership.alive(self.now))
+        return [self.uplink_of(self.me), *others]
 
     def with_capped_speeds(self, ready: Heard) -> Heard:
         return (
@@ -141,7 +163,7 @@ class QuorumState(CoreState):
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """Returns the swarm's size and the run's length. An endless run counts as half done."""
-        num_members = self.count_members(self.ready_peers) + self.ready
+        num_members = self.count_members(self.ready_peers) + (self.ready or self.cannot_help)
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
         merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
         tokens = self.end_tokens or 2 * self.learner.run_tokens
@@ -153,6 +175,7 @@ class QuorumState(CoreState):
             batch_steps=self.config.batch_steps,
             own_least_steps=self.least_steps,
             pace_least_steps=self.pace_least_steps(heard),
+            rates_follow_members=not self.config.scales_outer_only,
             steers=self.config.autoscales,
             run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
             rates_follow_length=self.config.pretrains and bool(self.end_tokens and speeds),
@@ -170,6 +193,8 @@ class QuorumState(CoreState):
             return None
         if is_dense or planned == DENSE:
             return DENSE
+        if num_members > 1 and self.plan:
+            planned = self.plan.synchronizer_density or planned
         return merge_density(payloads.density_of(fragment, planned), num_members)
 
     def ends_dense(self, register: QuorumRegister) -> bool:
@@ -178,6 +203,8 @@ class QuorumState(CoreState):
         if not (self.is_ending and self.config.autoscales and self.config.adaptive):
             return False
         density = (self.plan or self.config.adaptive).density
+        if self.plan and self.plan.usual_density:
+            density = self.plan.usual_density
         has_decayed = self.config.decays and self._is_at_end()
         ends_sparse = self.config.features.ends_sparse
         decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
@@ -188,7 +215,12 @@ class QuorumState(CoreState):
 
     def _is_at_end(self) -> bool:
         """Whether the learners have trained the run's tokens, which may not be merged yet."""
-        return self.end_tokens is not None and self.learner.run_tokens >= self.end_tokens
+        if self.end_tokens is None:
+            return False
+        are_merged = self.is_ending and all(map(self.has_reached_end, self.registers))
+        if are_merged and self.config.features.keeps_fast_pace:
+            return True  # `run_tokens` lags behind the merge that has just ended the run.
+        return self.learner.run_tokens >= self.end_tokens
 
     @property
     def last_merge_s(self) -> float:
@@ -222,27 +254,65 @@ class QuorumState(CoreState):
         is_outpaced = self.least_steps * self.step_s > self.plan.slow_step_s
         if self.is_ending:  # A step at a rate near zero is not worth the wait.
             has_decayed = self.config.decays and self._is_at_end() and not self.last_merge_s
-            return is_outpaced and has_decayed and self.config.divides_batch
-        update_s = self.learner.steering.batch_factor * self.step_s
+            may_leave_out = self.config.divides_batch or self.config.features.keeps_fast_pace
+            return is_outpaced and has_decayed and may_leave_out
         idle_s = self.now - self.learner.stepped_at
-        is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * update_s)
+        is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * self.update_s)
         return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
 
     def share_to_keep(self, register: QuorumRegister) -> float:
         """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
-        same, so a missed period would count twice and is dropped. A slow learner keeps its few
-        steps, as all do where the batch is divided."""
+        same, so work counts less with each merge that it misses, and is dropped after a few.
+
+        Before the rules of 0.6, and in a script, a slow learner keeps its few steps whole, and the
+        others drop a missed period unless the batch is divided.
+        """
         head = register.chain.head if register.chain else None
         if not self.config.keep_in_flight or not head or head.parent != register.handed:
             return 0.0
         periods = SLOW_PERIODS_KEPT if self.config.fills_links else 1
+        periods += self.plan.stride - 1 if self.plan else 0
         are_few = register.steps <= periods * self.times.inner_steps
+        was_offered = register.offered_for == head.version
+        members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
+        share = self.config.keep_in_flight * scaling.keep_factor(members)
+        if self.config.features.keeps_fast_pace and self.config.autoscales:
+            if self.cannot_help or not (was_offered or are_few):
+                return 0.0
+            return self._weighted_by_age(register, share)
         if self.is_slow and are_few:
             return 1.0
-        if register.offered_for != head.version and not (are_few and self.config.divides_batch):
-            return 0.0
-        members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
-        return self.config.keep_in_flight * scaling.keep_factor(members)
+        return share if was_offered or (are_few and self.config.divides_batch) else 0.0
+
+    def _weighted_by_age(self, register: QuorumRegister, share: float) -> float:
+        """Lowers the share for a learner whose update spans many periods. All merges that arrive
+        during one update count as one, so the later ones take nothing further."""
+        if register.installed != register.version - 1:
+            return 1.0
+        periods = self.update_s / self.plan.period_s if self.plan else 0.0
+        return share * scaling.age_factor(periods)
+
+    def should_skip_install(self, register: QuorumRegister) -> bool:
+        """Whether a slow learner has steps that missed this merge, and would miss the next too.
+
+        A learner takes a merge only between updates, and can offer nothing until it has. One whose
+        updates keep ending during a fragment's round would thus never be in that fragment's merges.
+        """
+        config = self.config
+        if not (config.features.keeps_fast_pace and config.autoscales) or config.mixes_below_quorum:
+            return False
+        if not (self.plan and self.is_slow) or self.is_ending or self.learner.is_resting:
+            return False
+        if register.has_skipped_install or register.offer or register.offered_for:
+            return False
+        has_missed = register.steps > 0 and register.installed == register.version - 1
+        next_round_at = self.now + self.plan.period_s - self.plan.sync_s
+        return has_missed and self.learner.stepped_at + self.update_s > next_round_at
+
+    def sits_out(self, round_id: RoundId) -> bool:
+        """Whether our uplink is too slow for this round. The fragments take turns."""
+        stride = self.plan.stride if self.plan and not self.is_ending else 1
+        return (round_id.version + round_id.fragment) % stride != 0
 
     def is_eligible(self, peer: PeerId) -> bool:
         """Whether the peer may synchronize: it is alive, not banned, and has not timed out."""
@@ -320,7 +390,8 @@ class QuorumState(CoreState):
         for peer in changed:
             self._put(peer)
         if self.config.by_invite:
-            changed = self._seats.update(self._candidates, self.invite_of)
+            shuns_slow = self.config.features.streams_merges
+            changed = self._seats.update(self._candidates, self.invite_of, shuns_slow)
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         self.membership.changed.clear()

@@ -45,6 +45,7 @@ class QuorumStrategy(Strategy):
     @property
     def deadline(self) -> float | None:
         deadlines = [r.round.deadline for r in self.state.registers if r.round]
+        deadlines += [r.offer.held_until for r in self.state.registers if r.offer]
         deadlines.append(self.synchronizer.announcer.deadline)
         return min((d for d in deadlines if d is not None), default=None)
 
@@ -106,6 +107,7 @@ class QuorumStrategy(Strategy):
         elif self.state.config.fills_links and not self.state.plan:
             self.state.replan()
         self._answer_early()
+        contributor.release_held_offers(self.state)
         contributor.resume_for_last_step(self.state)
         self.fetcher.rollbacks.poll(beats)
         self.fetcher.check.poll(beats)
@@ -156,6 +158,8 @@ class QuorumStrategy(Strategy):
                 self.fetcher.records_fetched(event)
             case events.StateReached():
                 self.fetcher.state_reached(event)
+            case events.StreamFailed(peer):
+                self.fetcher.stream_failed(peer)
             case events.DispatcherIdle(reason):
                 synchronizer.skip_synchronizer(state.registers[0], reason)
             case events.CodeFailed(reason) if not state.stands_aside:
@@ -177,7 +181,7 @@ class QuorumStrategy(Strategy):
                     self.synchronizer.announcer.heartbeat(sender, message)
             case Committed(record):
                 state.check_fragment(record.fragment)
-                self.fetcher.committed(sender, record)
+                self.fetcher.committed(sender, record, is_streamed=message.route == "stream")
                 self.synchronizer.announcer.committed(sender, message)
             case Disputed(record):
                 state.check_fragment(record.fragment)

@@ -19,7 +19,7 @@ from p2pdiloco.protocol.actions import (
 from p2pdiloco.protocol.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.lineage import Contributor, Record, check_group
-from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.membership import Heard, Member
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
@@ -57,6 +57,7 @@ class Synchronizer:
         """Fragments whose next version is ours to make; see `update_owned`."""
         self.explanation = "not the synchronizer"
         self._awake_at_s = node.now
+        self._giving_way_since = float("-inf")
 
     # ---------------------------------------------------------------- when to open
 
@@ -164,7 +165,32 @@ class Synchronizer:
         if not due:
             self.explanation = self._why_none(free, ready)
             return
-        self._open(min(due, key=lambda r: (r.opened_at, r.version, r.index)))
+        register = min(due, key=lambda r: (r.opened_at, r.version, r.index))
+        if self._gives_way(register, ready):
+            self.explanation = "another fragment's round goes first"
+            return
+        self._open(register)
+
+    def _gives_way(self, register: QuorumRegister, ready: Heard) -> bool:
+        """Whether to wait for an older fragment of another synchronizer, for at most one interval
+        between launches. Rounds that open together would share the links, and then stay together.
+        """
+        node = self.node
+        if not node.config.features.streams_merges or node.is_ending or node.learner.at_loop_end:
+            return False
+        launched_at, floor_s = self.timing.launch_spacing(len(self.owned))
+        if self._giving_way_since <= launched_at:
+            self._giving_way_since = node.now
+        if node.now >= self._giving_way_since + floor_s:
+            return False
+        ours = {each.index for each in self.owned}
+        return any(
+            (other.version, other.index) < (register.version, register.index)
+            and other.index not in ours
+            and other.invited_to[0] <= other.version
+            and node.is_due(other, ready)
+            for other in node.registers
+        )
 
     def _why_none(
         self, free: Sequence[QuorumRegister], ready: Sequence[tuple[Member, Heartbeat]]
@@ -306,11 +332,14 @@ class Synchronizer:
                 self._begin_grace(round_)
             admitted, round_.reason = round_.decide(self.node.now)
             if admitted is None:
+                if round_.quorum_at is not None and self.node.config.features.streams_merges:
+                    self._pull(round_, list(round_.reports))
                 return
             if not admitted:
                 self._fails(register, round_, round_.reason)
                 return
             self._pull(round_, admitted)
+            round_.close(admitted, round_.reason, self.node.now, self.timing.pull_s(round_))
         if round_.stage is RoundStage.PULLING:
             self._merge_when_pulled(register, round_)
 
@@ -322,10 +351,11 @@ class Synchronizer:
 
     # ---------------------------------------------------------------- pulling, merging, committing
 
-    def _pull(self, round_: Round, admitted: Sequence[PeerId]) -> None:
-        round_.close(admitted, round_.reason, self.node.now, self.timing.pull_s(round_))
-        for peer in admitted:
-            self.node.do(PullContribution(round_.id, peer))
+    def _pull(self, round_: Round, peers: Sequence[PeerId]) -> None:
+        for peer in peers:
+            if peer not in round_.requested:
+                round_.requested.add(peer)
+                self.node.do(PullContribution(round_.id, peer))
 
     def pulled(self, event: events.ContributionPulled) -> None:
         round_ = self.node.registers[event.round.fragment].round

@@ -61,6 +61,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     },
     "old_driver": {"idle_gpus": ["the driver is too old"]},
     "no_udp": {"why_stays_relayed": "UDP is blocked"},
+    "capped": {"uplink": 12_500.0, "needed_uplink": 50_000.0},
     "unplugged": {"has_network": False},
     "warned": {"stops_in_s": 61.0},
     "waits": {"stops_in_s": 0.0},
@@ -122,6 +123,8 @@ swarm no_file              | training  | file_unavailable training     | Cannot 
 swarm faulty               | training  | faulty training               | leave this node's work out
 swarm old_driver           | training  | training gpu_unused           | driver is too old
 swarm no_udp               | training  | training relayed              | UDP is blocked
+swarm capped               | following | slow_uplink                   | would need 0.4 Mbit/s
+ended capped               | finished  | finished                      | all agree
 start old_driver           | starting  | starting                      | Starting
 swarm short                | training  | training little_gain          | per fragment and 60 bits
 first short                | following | following little_gain         | unlikely to beat

@@ -31,12 +31,14 @@ from p2pdiloco_bootstrap.http.peer_api import (
     audit_path,
     exchange_application,
     merge_path,
+    merge_stream_path,
 )
 from p2pdiloco_bootstrap.libp2p import dht as dht_module
 from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
@@ -69,6 +71,7 @@ class FakeSource:
 
     def __init__(self, data: bytes = DATA) -> None:
         self.data: Body | None = data
+        self.arriving: GrowingBody | None = None
         self.num_reads = 0
         self.on_read: Callable[[int], None] = lambda number: None
         self.gate: asyncio.Event | None = None
@@ -89,6 +92,9 @@ class FakeSource:
         self.num_reads += 1
         self.on_read(self.num_reads)
         return self.data
+
+    def arriving_merge(self, digest: str) -> GrowingBody | None:
+        return self.arriving
 
     async def state(self, fragment: int, version: int, digest: str) -> Body | None:
         return self.data
@@ -219,6 +225,42 @@ def nodes(swarm: Swarm) -> list[Node]:
         node.inbox.clear()
         node.inbox_size = 8
     return swarm.nodes
+
+
+@pytest.mark.parametrize("breaks_off", [False, True])
+def test_a_merge_is_passed_on_while_it_arrives(
+    swarm: Swarm, nodes: list[Node], breaks_off: bool
+) -> None:
+    parent, child, *_ = nodes
+    arriving = parent.content.arriving = GrowingBody(len(DATA))
+    arriving.data[:] = DATA
+    received = GrowingBody(len(DATA))
+    path = merge_stream_path(0, 1, DIGEST)
+
+    async def main() -> None:
+        arriving.grow_to(1000)
+        stream = asyncio.create_task(child.exchange.stream(parent.peer, path, received))
+        assert await received.read(999, len(DATA)) == DATA[999:1000]
+        if not breaks_off:
+            arriving.grow_to(len(DATA))
+        arriving.end()
+        await stream
+
+    if breaks_off:
+        with pytest.raises(Unreachable):
+            swarm.run(main())
+    else:
+        swarm.run(main())
+        assert received.data == DATA
+
+
+def test_unchecked_bytes_are_not_served_as_the_merge(swarm: Swarm, nodes: list[Node]) -> None:
+    parent, child, *_ = nodes
+    parent.content.data = None
+    parent.content.arriving = GrowingBody(10)
+    parent.content.arriving.grow_to(10)
+    with pytest.raises(Refused, match="404"):
+        swarm.run(child.exchange.get(parent.peer, MERGE, 10))
 
 
 def test_a_message_arrives_with_its_authenticated_sender(swarm: Swarm, nodes: list[Node]) -> None:

@@ -94,3 +94,11 @@ def test_a_member_plans_to_send_little_through_all_free_relays_together() -> Non
     assert free_relay_share(0.0, routes, free) == share, "an uplink that cannot be probed"
     assert free_relay_share(FREE_RELAY_RATE, routes, free) is None
     assert free_relay_share(2.5e6, {"cyd": (), "dan": ("own-relay",)}, free) is None
+
+
+def test_a_relay_that_does_not_train_is_filled_by_what_its_users_send() -> None:
+    """In a round of four, three contributions and three copies of the merge cross the relay."""
+    loads = {"relay": RelayLoad(uplink=3e6, users=frozenset("abcd"), is_dedicated=False)}
+    routes = {"relay": [], "b": ["relay"], "c": ["relay"], "d": ["relay"]}
+    assert tightest_share("a", 3e6, loads, routes, observers={"relay"}).rate == 1e6
+    assert tightest_share("a", 3e6, loads, routes).rate == 0.8e6

@@ -213,15 +213,17 @@ def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_only_a_critical_batch_sets_a_new_run_apart_from_one_of_0_5(kind: str) -> None:
+def test_a_new_run_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
     old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", DEFAULTS))
     assert not old.inner.critical_batch_size and old.rounds_protocol_version <= 9
-    if new.inner.critical_batch_size:
-        [difference] = differences(old, new)
-        assert difference.startswith("inner.critical_batch_size")
-        assert new.rounds_protocol_version == 10
-    else:
+    if new.rl or new.sync.strategy != "quorum":
         assert new == old
+        return
+    expected = {"sync.rules"}
+    if new.inner.critical_batch_size:
+        expected |= {"inner.critical_batch_size", "inner.betas", "sync.error_decay"}
+    assert {each.split()[0].rstrip(":") for each in differences(old, new)} == expected
+    assert new.rounds_protocol_version == 10
 
 
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:

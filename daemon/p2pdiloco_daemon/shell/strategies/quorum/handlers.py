@@ -7,6 +7,7 @@ from random import SystemRandom
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.optim.bounds import OTHERS_MIN, size_of
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.screening import Responses, direction_findings, size_findings
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.events import DeclineReason
@@ -30,11 +31,17 @@ class QuorumHandlers(StrategyHandlers):
         self._checks = Checks(shell)
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         self._num_installs: Counter[int] = Counter()
+        self._installed: dict[int, FragmentState | None] = {}
+        """By fragment, the state that the learner was last given."""
+        self._behind: dict[int, FragmentState | None] = {}
+        """The same for the fragments whose newest install was skipped."""
 
     def carry_out(self, action: actions.Action) -> None:  # noqa: C901 (one case for each action)
         match action:
             case actions.PrepareContribution():
                 self._ask_for_snapshot(action)
+            case actions.SkipInstall(fragment):
+                self._behind[fragment] = self._installed.get(fragment)
             case actions.DropContribution(fragment):
                 self._storage.drop_contribution(fragment)
             case actions.PullContribution(round_id, peer):
@@ -66,6 +73,9 @@ class QuorumHandlers(StrategyHandlers):
 
     def install(self, action: actions.InstallFragment) -> None:
         self._num_installs[action.fragment] += 1
+        if self._shell.node.state.config.features.keeps_fast_pace:
+            self._installed[action.fragment] = self._storage.replica.state(action.fragment)
+        self._behind.pop(action.fragment, None)
         super().install(action)
 
     def on_learner(self, event: learners.LearnerEvent) -> None:
@@ -78,10 +88,14 @@ class QuorumHandlers(StrategyHandlers):
                 for asked in self._snapshots.values():
                     self._shell.post(events.ContributionFailed(asked.round, DeclineReason.DIED))
                 self._snapshots.clear()
+                self._installed.clear()
+                self._behind.clear()
         super().on_learner(event)
 
     def _ask_for_snapshot(self, action: actions.PrepareContribution) -> None:
         learner, p, base = self._shell.learner, action.round.fragment, action.round.version - 1
+        if behind := self._behind.get(p):
+            base = behind.version
         if learner is None:
             self._shell.post(events.ContributionFailed(action.round, DeclineReason.NOT_RUNNING))
         elif not action.at_once:
@@ -102,9 +116,10 @@ class QuorumHandlers(StrategyHandlers):
     ) -> None:
         round_id, counters = action.round, (taken.steps, taken.tokens)
         try:
-            num_bytes = await self._storage.prepare(
-                round_id, taken.values, *counters, action.density
-            )
+            values = taken.values
+            if behind := self._behind.get(taken.fragment):
+                values = await self._storage.compute(self._storage.replica.rebased, values, behind)
+            num_bytes = await self._storage.prepare(round_id, values, *counters, action.density)
             own = self._storage.contribution(round_id)
             assert own
             digest = await self._storage.publish(own)
