@@ -31,7 +31,6 @@ import fcntl
 import gc
 import json
 import statistics
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -42,17 +41,16 @@ import torch
 from benchmarks.convergence import worth_plot, worth_runs
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, LEARNING_RATE, Alone
 from benchmarks.convergence.adapter_report import adapter_report, arm_name, rungs_of, worth
-from benchmarks.convergence.adapter_runs import AdapterJob
+from benchmarks.convergence.adapter_runs import CACHE, AdapterJob
 from benchmarks.convergence.drawn_groups import REPORTED_GROUPS, drawn_cells
-from benchmarks.convergence.worth_cells import CELLS, JOBS, Rung
+from benchmarks.convergence.worth_cells import CELLS, JOBS, TUNING_SEED, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
 from p2pdiloco.spec import DEFAULTS
 
-TUNING_SEED, SEEDS = 0, (1, 2, 3)
+SEEDS = (1, 2, 3)
 ONE_SEED_FROM = 16
 GC_THRESHOLD = 50_000
 """Nodes allocate much, and each full collection would go through all objects of torch."""
-CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"
 
 
 def ladder_of(stored: Mapping[str, Any], job: str) -> dict[int, float]:

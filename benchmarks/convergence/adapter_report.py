@@ -15,6 +15,7 @@ from benchmarks.convergence.adapter_cells import (
     Alone,
 )
 from benchmarks.convergence.adapter_runs import forecast
+from benchmarks.convergence.drawn_groups import drawn_cells, stored_groups
 from benchmarks.harness.reporting import table
 
 
@@ -61,9 +62,12 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     """Returns the paragraphs on what is stored of these cells."""
     if len(_ladder(stored, 1)) < 2:
         return []
+    cells = dict(ADAPTER_CELLS)
+    for seed, index in stored_groups(stored):
+        cells |= drawn_cells(seed, index)
     rows = [
-        (name, arm.split()[-1], f"{cell.limit:.3g}", *_figures(stored, arm, cell))
-        for name, cell in ADAPTER_CELLS.items()
+        (name, arm.split()[-1], len(cell.speeds), f"{cell.limit:.3g}", *_figures(stored, arm, cell))
+        for name, cell in cells.items()
         for arm in sorted(stored)
         if arm.startswith(arm_name(name, ""))
     ]
@@ -79,10 +83,10 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
         if (runs := stored.get(name))
         for first in [next(iter(runs.values()))]
     ]
-    columns = ("cell", "defaults", "limit", "speed-up", "by seed", "forecast", "loss", "time")
+    columns = ("cell", "defaults", "members", "limit", "speed-up", "by seed", "forecast", "loss")
     return [
         "Fine-tuning with LoRA at home:",
-        table((*columns, "tokens merged", "merges", "commit"), rows),
+        table((*columns, "time", "tokens merged", "merges", "commit"), rows),
         "One tuned machine:",
         table(("time in steps", "loss", "seeds", "batch", "rate"), alone),
     ]

@@ -48,6 +48,7 @@ from p2pdiloco_daemon.preflight.prospects import estimate_for
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 PRETRAINING_BATCH_SIZE = 16
+CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"
 
 
 @dataclass
@@ -181,7 +182,7 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
     weighed = layout.model_copy(update={"num_parameters": REAL_VALUES})
     spec = draft.with_genesis(layout).model_copy(update={"genesis": weighed})
     names, step_s = [f"m{i}" for i in range(len(cell.speeds))], STEP_S * cell.slowness
-    mbit_s = _announced_mbit_s(cell, spec, names, names[0])
+    mbit_s = [_announced_mbit_s(cell, spec, names, name) for name in names]
 
     @cache
     def of(speeds: tuple[float, ...]) -> float:

@@ -5,6 +5,8 @@ fastest, and their uplinks are drawn independently of the speeds. The run is tha
 """
 
 import math
+import re
+from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
 
@@ -32,6 +34,12 @@ def faster_half(group: AdapterCell) -> AdapterCell:
     """Returns the group without its slower members. An odd number is rounded up."""
     size = math.ceil(len(group.speeds) / 2)
     return replace(group, speeds=group.speeds[:size], uplinks_mbit_s=group.uplinks_mbit_s[:size])
+
+
+def stored_groups(names: Iterable[str]) -> list[tuple[int, int]]:
+    """Returns the seed and index of each group whose faster half is among the stored names."""
+    matches = (re.match(r"drawn-(\d+)-(\d+)-half", name) for name in names)
+    return sorted({(int(match[1]), int(match[2])) for match in matches if match})
 
 
 def drawn_cells(seed: int, index: int) -> dict[str, AdapterCell]:

@@ -4,7 +4,7 @@
     python -m benchmarks.convergence.imitation qlora-16 --gsm8k train.jsonl --ablate
 
 Learners, codec and merge weights are the product's. The rounds keep a fixed period, delay and
-density, and every finished step is in the next round. That makes a run about five times as fast.
+density, and every finished step is in the next round. That makes a run several times as fast.
 Each variant replaces fields of `Rule`, and all run on the tuning seed. `--ablate` sets each
 exponent to zero in turn, and stores the losses.
 """
@@ -22,15 +22,14 @@ import torch
 
 from benchmarks.convergence import worth_runs
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, BATCH_SIZE, STEP_S
-from benchmarks.convergence.adapter_runs import AdapterJob
+from benchmarks.convergence.adapter_runs import CACHE, AdapterJob
 from benchmarks.convergence.workloads import install
-from benchmarks.convergence.worth_cells import CELLS, JOBS, TOKENS_S
+from benchmarks.convergence.worth_cells import CELLS, JOBS, TOKENS_S, TUNING_SEED
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.unsigned_run import with_layout_of
-from benchmarks.worth import CACHE, TUNING_SEED
 from p2pdiloco.compress.error_feedback import error_after
 from p2pdiloco.compress.sparse import SPARSE
-from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.normalized import factors_of
 from p2pdiloco.planning import scaling
@@ -71,7 +70,7 @@ class _Event(IntEnum):
 
 
 class _Member:
-    def __init__(self, trainer: InnerLoop, step_s: float) -> None:
+    def __init__(self, trainer: LocalModel, step_s: float) -> None:
         self.trainer = trainer
         self.step_s = step_s
         self.offered = list(weights_of(trainer))
@@ -100,7 +99,9 @@ class _Member:
 
 
 class Imitation:
-    def __init__(self, rule: Rule, trainers: Sequence[InnerLoop], steps_s: Sequence[float]) -> None:
+    def __init__(
+        self, rule: Rule, trainers: Sequence[LocalModel], steps_s: Sequence[float]
+    ) -> None:
         self._rule = rule
         self._members = list(map(_Member, trainers, steps_s))
         self._anchors = list(weights_of(trainers[0]))

@@ -7,6 +7,7 @@ from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
 from benchmarks.convergence.vision_workload import FASHION_MNIST, VisionWorkload
 from benchmarks.convergence.workloads import Workload
 
+TUNING_SEED = 0
 TOKENS_S = 2048
 """The speed of one machine."""
 FIRST_PEER_MBIT_S = 1000.0

@@ -6,6 +6,7 @@ since the rules of 0.4 gets a forecast of the speed-up instead, fitted to that b
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 BITS_PER_PARAMETER_MIN = 100
@@ -24,6 +25,12 @@ TURNOVERS_HALF = 12.0
 """They get halfway from the one to the other in a run that merges each value this many times."""
 END_PERIODS = 2.0
 """The end of a run takes this many periods."""
+FAST_MEMBERS_EXPONENT = 0.95
+FAST_TURNOVERS_HALF = 6.0
+FAST_END_PERIODS = 1.5
+"""These three replace their namesakes for a divided batch under the rules of 0.6."""
+CROWDING_EXPONENT = 0.42
+"""There, the gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
 GAIN_MIN = 0.1
 """The smallest gain that counts; a smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
@@ -48,6 +55,10 @@ class GainEstimate:
     merge_density: float | None = None
     """The share of the values that a merge carries, in a run for which the forecast holds."""
     divides_batch: bool = False
+    keeps_fast_pace: bool = False
+    """Whether the run has the rules of 0.6, which have a fit of their own."""
+    effective_members: float = 1.0
+    """The result of `effective_members_of` for the members' speeds."""
 
     @property
     def speed_up(self) -> float | None:
@@ -56,8 +67,18 @@ class GainEstimate:
             return None
         turnovers = self.num_merges * self.merge_density
         least = WORTH_MIN_DIVIDED if self.divides_batch else 1.0
-        worth = least + (1 + self._gain_max - least) * turnovers / (turnovers + TURNOVERS_HALF)
-        return worth / (1 + END_PERIODS / max(1.0, self.num_merges))
+        turnovers_half = TURNOVERS_HALF
+        end_periods = END_PERIODS
+        if self._has_fast_fit:
+            least = min(1.0, least + self.merge_density)  # A dense mean is as good as one member.
+            turnovers_half = FAST_TURNOVERS_HALF
+            end_periods = FAST_END_PERIODS
+        worth = least + (1 + self._gain_max - least) * turnovers / (turnovers + turnovers_half)
+        return worth / (1 + end_periods / max(1.0, self.num_merges))
+
+    @property
+    def _has_fast_fit(self) -> bool:
+        return self.keeps_fast_pace and self.divides_batch
 
     @property
     def is_dominated(self) -> bool:
@@ -67,6 +88,9 @@ class GainEstimate:
     @property
     def _gain_max(self) -> float:
         members = 1 / self.fastest_share
+        if self._has_fast_fit:
+            crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
+            return math.pow(members, FAST_MEMBERS_EXPONENT) / crowding - 1
         if not self.divides_batch:
             return math.pow(members, MEMBERS_EXPONENT) - 1
         few = min(members, FEW_MEMBERS)
@@ -135,6 +159,13 @@ class GainWarning:
             self._was_poor, self._since = is_poor, now
         elif now - self._since >= STEADY_S:
             self.poor, self._since = estimate if is_poor else None, now
+
+
+def effective_members_of(speeds: Sequence[float]) -> float:
+    """Returns the number of equal members among whom the work would be spread as evenly."""
+    fastest = max(speeds)
+    shares = [speed / fastest for speed in speeds]
+    return sum(shares) ** 2 / sum(share * share for share in shares)
 
 
 def remedies(

@@ -10,6 +10,7 @@ import pytest
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, AdapterCell, Alone
 from benchmarks.convergence.adapter_report import arm_name, speed_up, speed_ups
 from benchmarks.convergence.adapter_runs import AdapterJob, forecast
+from benchmarks.convergence.drawn_groups import drawn_cells, stored_groups
 from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork
@@ -83,7 +84,7 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     [
         (name, defaults, tolerance)
         for name, cell in ADAPTER_CELLS.items()
-        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2))
+        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2), ("0.6", 0.2))
         if arm_name(name, defaults) in STORED and cell.has_grace and name != "qlora-gossip"
     ],
 )
@@ -91,6 +92,13 @@ def test_the_forecast_is_close_to_what_was_measured(name, defaults, tolerance) -
     cell = ADAPTER_CELLS[name]
     measured = statistics.mean(speed_ups(STORED, arm_name(name, defaults), cell))
     assert forecast(cell, defaults) == pytest.approx(measured, rel=tolerance)
+
+
+@pytest.mark.parametrize(("seed", "index"), stored_groups(STORED))
+def test_the_forecast_holds_for_drawn_groups_that_it_was_not_fitted_to(seed, index) -> None:
+    for name, cell in drawn_cells(seed, index).items():
+        [measured] = speed_ups(STORED, arm_name(name, "0.6"), cell)
+        assert forecast(cell, "0.6") == pytest.approx(measured, rel=0.2)
 
 
 @pytest.mark.parametrize("name", ADAPTER_CELLS)

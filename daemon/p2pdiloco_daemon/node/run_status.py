@@ -7,7 +7,7 @@ from typing import assert_never
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.node import Node
-from p2pdiloco.planning.gain import GainEstimate
+from p2pdiloco.planning.gain import GainEstimate, effective_members_of
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback, Start
@@ -148,7 +148,8 @@ def estimate_gain(
         num_merges = min(register.version for register in state.registers) + left_s / period_s
     # Members of a run with fixed rounds report what they send, and not what they could.
     uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and state.plan]
-    density = state.plan.density if state.plan and has_forecast else None
+    plan = state.plan if has_forecast else None
+    density = (plan.usual_density or plan.density) if plan else None
     return GainEstimate(
         period_s=period_s,
         num_merges=num_merges,
@@ -157,6 +158,8 @@ def estimate_gain(
         fastest_share=max(speeds) / throughput,
         merge_density=density and merge_density(density, len(speeds)),
         divides_batch=state.config.divides_batch,
+        keeps_fast_pace=state.config.features.keeps_fast_pace,
+        effective_members=effective_members_of(speeds) * throughput / sum(speeds),
     )
 
 

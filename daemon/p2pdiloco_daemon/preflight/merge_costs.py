@@ -1,6 +1,7 @@
 """Estimates what a run's merges cost on typical uplinks."""
 
 import math
+import statistics
 from collections.abc import Sequence
 
 from pydantic import BaseModel
@@ -104,13 +105,15 @@ def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
 def plan_for(
     spec: RunSpec,
     steps_s: Sequence[float],
-    mbit: float,
+    mbit: float | Sequence[float],
     run_s: float,
     least_steps: int = 1,
     sync_s: float = ROUND_TRIPS_S,
 ) -> RoundPlan:
-    """Returns the plan of the fastest of members with these times for the spec's batch."""
-    uplink, steps_s = mbit * 1e6 / 8, [each / spec.inner.batch_steps for each in steps_s]
+    """Returns the plan of the fastest of members with these times for the spec's batch. `mbit` is
+    the uplink of all, or of each. The plan is for the median one."""
+    uplinks = uplinks_of(mbit, len(steps_s))
+    steps_s = [each / spec.inner.batch_steps for each in steps_s]
     scale = Scale(
         num_members=len(steps_s),
         effective_members=len(steps_s),
@@ -124,16 +127,22 @@ def plan_for(
     )
     measured = Measurements(
         steps_s=steps_s,
-        uplinks=[uplink] * len(steps_s),
-        own_uplink=uplink,
+        uplinks=uplinks,
+        own_uplink=statistics.median_high(uplinks),
         sync_s=sync_s,
         scale=scale if _fills_links(spec) else None,
-        serving_uplinks=[uplink] * len(steps_s) if spec.features.streams_merges else (),
+        serving_uplinks=uplinks if spec.features.streams_merges else (),
     )
     times, payloads = sync_times_of(spec), payloads_of(spec)
     if spec.traits.rolls_out:  # The rollouts are not timed, and would make room for more.
         return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))
     return plan_rounds(times, payloads, measured)
+
+
+def uplinks_of(mbit: float | Sequence[float], num_members: int) -> list[float]:
+    """Returns each member's bytes per second, given the Mbit/s of all or of each."""
+    each_mbit = mbit if isinstance(mbit, Sequence) else [mbit] * num_members
+    return [each * 1e6 / 8 for each in each_mbit]
 
 
 def _fills_links(spec: RunSpec) -> bool:

@@ -1,14 +1,21 @@
 """Estimates on which uplinks a few equal members beat one of them alone, and by how much."""
 
+import statistics
 from collections.abc import Sequence
 from functools import partial
 
 from pydantic import BaseModel
 
-from p2pdiloco.planning.gain import GainEstimate, remedies
+from p2pdiloco.planning.gain import GainEstimate, effective_members_of, remedies
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, UPLINKS_MBIT, merge_costs, plan_for
+from p2pdiloco_daemon.preflight.merge_costs import (
+    MEMBERS,
+    UPLINKS_MBIT,
+    merge_costs,
+    plan_for,
+    uplinks_of,
+)
 from p2pdiloco_daemon.preflight.pace import Pace, pace_of
 
 UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
@@ -60,26 +67,33 @@ def card_overhead_s(spec: RunSpec) -> float:
 
 
 def estimate_for(
-    spec: RunSpec, steps_s: Sequence[float], mbit: float, run_s: float, least_steps: int = 1
+    spec: RunSpec,
+    steps_s: Sequence[float],
+    mbit: float | Sequence[float],
+    run_s: float,
+    least_steps: int = 1,
 ) -> GainEstimate:
     """Estimates the gain of members with these step times, by the plan that they would make."""
     assert spec.genesis
+    uplink = statistics.median_high(uplinks_of(mbit, len(steps_s)))
     density = None
     if spec.has_forecast:
         plan = plan_for(spec, steps_s, mbit, run_s, least_steps)
         period_s, density = plan.period_s, plan.density
     else:
-        [cost] = merge_costs(spec, min(steps_s), run_s, [round(mbit)], least_steps)
+        [cost] = merge_costs(spec, min(steps_s), run_s, [round(8e-6 * uplink)], least_steps)
         period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * min(steps_s)
         period_s /= spec.inner.batch_steps
     return GainEstimate(
         period_s=period_s,
         num_merges=run_s / period_s,
         num_values=spec.genesis.num_parameters,
-        uplink=mbit * 1e6 / 8,
+        uplink=uplink,
         fastest_share=1 / sum(min(steps_s) / each for each in steps_s),
         merge_density=density and merge_density(density, len(steps_s)),
         divides_batch=spec.inner.batch_steps > 1,
+        keeps_fast_pace=spec.features.keeps_fast_pace,
+        effective_members=effective_members_of([1 / each for each in steps_s]),
     )
 
 

@@ -384,11 +384,11 @@ def _slow_uplink(facts: Facts) -> Finding | None:
         return None
     return Finding.of(
         Cause.SLOW_UPLINK,
-        "This node is not training, because its uploads would slow the others down.",
+        "This node only follows the run, because its uploads would slow the others down.",
         f"It can send {8e-6 * facts.uplink:.3g} Mbit/s, and would need "
         f"{8e-6 * facts.needed_uplink:.3g} Mbit/s. It still receives the model.",
         "Raise its upload limit with `p2pdiloco limit`, stop other uploads, or use a faster "
-        "connection. Training then resumes by itself.",
+        "connection. The node then takes part again by itself.",
     )
 
 

@@ -48,7 +48,7 @@ OTHER_VALUES: Keys = {
     "sync.merge": ["mean", "rda", "senders"],
     "sync.mix_wire": ["int8", "sparse"],
     "sync.mix": ["ring"],
-    "sync.rules": ["0.3", "0.4", "0.5"],
+    "sync.rules": ["0.3", "0.4", "0.5", "0.6"],
     "sync.mix2_tensors": ["ends"],
     "end.tokens": [1000],
     "end.epochs": [2.0],
