@@ -305,6 +305,9 @@ class QuorumState(CoreState):
             return False
         if register.has_skipped_install or register.offer or register.offered_for:
             return False
+        head = register.chain.head if register.chain else None
+        if head is None or head.tokens_of(self.me):
+            return False  # It has work from before a restart, which only an install settles.
         has_missed = register.steps > 0 and register.installed == register.version - 1
         next_round_at = self.now + self.plan.period_s - self.plan.sync_s
         return has_missed and self.learner.stepped_at + self.update_s > next_round_at
