@@ -32,7 +32,7 @@ slow merge lengthens the period, whose denser payloads make the next merge slowe
 so with a spreader, which passes a merge on at once."""
 SPARE_SHARE = 0.55
 """Streamed payloads are denser only if the median uplink carries them in this share of the shortest
-period. On full links the fragments delay each other, which costs more than more values gain."""
+period. On full links the fragments delay each other, which outweighs the gain in density."""
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as that density fits, and down to this time. Each
 round also costs processor time and writes."""
@@ -44,9 +44,10 @@ GRACE_MARGIN_S = 3.0
 """The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
-AWAITED_RATIO, AWAITED_PERIOD_SHARE = 1.25, 0.25
-"""Since the rules of 0.6 they wait only for one that is about as fast as the pace, or whose update
-takes no more than this share of the period."""
+AWAITED_RATIO = 1.25
+"""Since the rules of 0.6, rounds wait for a learner up to this much slower than the pace."""
+AWAITED_PERIOD_SHARE = 0.25
+"""They wait up to `SLOW_RATIO` only if the update takes at most this share of the period."""
 INCLUDED_RATIO = 6.0
 """Under the rules of 0.5, where the batch is divided, the period leaves time for one update of a
 learner that is up to this much slower."""
@@ -156,10 +157,11 @@ class RoundPlan:
     usual_density: float | None = None
     """The density of a member with the planned uplink, where ours may be lower."""
     synchronizer_density: float | None = None
-    """The density from which that of our own merges follows, if that is not `density`."""
+    """Replaces `density` in sizing our own merges, where our uplink is below the planned one."""
     stride: int = 1
+    """This node contributes to one of so many rounds."""
     needed_uplink: float = 0.0
-    """Those of our `Upload`."""
+    """If our uplink is too slow to help: the bytes per second that would be enough."""
 
     @property
     def period_s(self) -> float:

@@ -70,7 +70,8 @@ class Announcer:
         return min((each.next_at for each in self._trees.values()), default=None)
 
     def committed(self, sender: PeerId, message: Committed) -> None:
-        """Notes the route of a record, for when its merge has been applied."""
+        """Notes the route of a record, for when its merge has been applied. The announcement of a
+        streamed merge is passed on without waiting for that."""
         if message.route == "stream":
             self._pass_down(message)
             return
@@ -197,4 +198,5 @@ class Announcer:
         return min(self._bytes_of(record) / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
 
     def _bytes_of(self, record: Record) -> int:
+        """Returns the merge's size. Benchmarks replace this, so that a toy weighs more."""
         return record.payload_bytes

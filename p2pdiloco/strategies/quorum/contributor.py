@@ -265,7 +265,9 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
     register.installed, register.steps = event.version, event.kept_steps
     register.installed_at, register.loss_then = node.now, node.loss
     register.asks_for_time = False
-    if register.has_skipped_install:  # It was still taking another lineage, so it starts afresh.
+    if register.has_skipped_install:
+        # An earlier install was still under way when we skipped one, as after a fork. The learner
+        # therefore lacks the state that the skip assumed, and is given the head again.
         register.has_skipped_install = False
         register.handed = None
         if not register.pursuit:
