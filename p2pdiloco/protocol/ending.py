@@ -3,20 +3,19 @@
 Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
 rollback can take it up again. A model is *confirmed* once a node of another machine was seen to end
 with it. Nodes of one machine are away together, so their agreement is enough only while no partner
-is missing. The bootstrap peer then *seals* the model: a member that returns later takes it, however
-much it has trained alone. Only a heavier model that is confirmed breaks the seal, since the
-bootstrap peer may have missed the real end.
+is missing. The bootstrap peer then seals the model; see `seal.py`.
 """
 
-from collections.abc import Sequence
 from typing import Protocol
 
+from p2pdiloco.protocol import seal
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.common_start import name_list
+from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.partners import Partners
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import Head, Heartbeat
+from p2pdiloco.protocol.wire import Heartbeat
 
 WITNESSES_MAX = 16
 """The number of members, heard last, with which a node compares its final model."""
@@ -30,6 +29,12 @@ ALONE_S = 45.0
 """A node that has heard nobody confirm its model looks for this long for a newer one."""
 MISSING_S = 3600.0
 """The owner's machine waits this long for missing partners: time to ask a friend to come back."""
+
+_EXPLANATIONS = {
+    EndStage.TRAINING: "",
+    EndStage.MERGING: "merging the last work",
+    EndStage.FETCHING: "fetching the newest model",
+}
 
 
 class Progress(Protocol):
@@ -47,25 +52,22 @@ class Progress(Protocol):
     def share_left(self, tokens: float) -> float: ...
 
 
-def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
-    """Returns the sort key of a whole model: its lineages' weight, or in gossip its rounds."""
-    epoch, witnessed = sum(h.epoch for h in heads), sum(h.tokens_witnessed for h in heads)
-    tokens, versions = sum(h.tokens_total for h in heads), sum(h.version for h in heads)
-    return epoch, witnessed, tokens, versions, [h.digest for h in heads]
-
-
 class Ending:
     """Ends the run. `explanation` says what the end is waiting for, or how it went."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
-        self.node, self._progress = node, progress
-        self.is_finished = False
+        self.node = node
+        self._progress = progress
         self.explanation = ""
         self.partners = Partners(node)
         self.awaited: list[PeerId] = []
         """The missing partners for which the owner's machine is waiting."""
         self._drained_at = self._awaited_at = self._beat_at = node.now
         self._agreed_at: float | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        return self.node.end.stage is EndStage.FINISHED
 
     @property
     def is_confirmed(self) -> bool:
@@ -83,33 +85,31 @@ class Ending:
 
     def update(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
-        node, is_reached = self.node, self._is_reached()
+        node = self.node
+        is_reached = self._is_reached()
         if is_reached == node.is_ending:
             return
-        node.end.since = node.now if is_reached else None
         node.do(PauseLearner(is_reached))
-        node.note("the run has reached its end" if is_reached else "the run resumes")
-        self._wait("merging the last work" if is_reached else "")
-        if not is_reached:
-            node.end.agreed, node.end.confirmed = [], []
-        node.end.sealed_by = node.me if node.config.is_observer and self.is_final else None
+        if is_reached:
+            node.note("the run has reached its end")
+            node.end.since = node.now
+            self._move(EndCause.REACHED)
+            self._seal_if_final()  # The agreement may be from before a restart.
+        else:
+            node.note("the run resumes")
+            node.end.since = None
+            self._move(EndCause.REOPENED)
+            node.end.forget_agreement()
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Follows the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
         node = self.node
         if not node.is_ending:
             return
-        if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
-            node.end.sealed_by = None if node.end.sealed_by == sender else node.end.sealed_by
-            return
-        ours, theirs = rank_of(node.heads), rank_of(heartbeat.heads)
-        if sender in node.config.genesis_donors[:1]:
-            yields = heartbeat.is_sealed and not (node.is_confirmed and ours > theirs)
-            node.end.sealed_by = sender if yields else None
-        is_outdone = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
-        if node.end.sealed_by == node.me and is_outdone:
-            node.end.sealed_by = None
-            self._wait("fetching the newest model")
+        had_sealed = node.end.sealed_by == node.me
+        node.end.sealed_by = seal.sealer_after(node, sender, heartbeat)
+        if had_sealed and node.end.sealed_by is None:
+            self._move(EndCause.BEHIND)
 
     def beat(self) -> None:
         """Checks whether the node is finished; once per heartbeat period."""
@@ -121,35 +121,51 @@ class Ending:
         self._beat_at = node.now
         if not node.is_ending:
             return
-        if node.end.sealed_by and not node.is_alive(node.end.sealed_by):
+        if seal.has_lapsed(node):
             node.end.sealed_by = None
-        if not all(r.chain and not (r.distrusted or r.pursuit) for r in node.registers):
-            node.end.sealed_by = None if node.end.sealed_by == node.me else node.end.sealed_by
-            self._wait("fetching the newest model")
-        elif node.end.sealed_by == node.me:
-            node.end.is_drained = True
+        obstacle = self._obstacle()
+        if obstacle:
+            self._move(obstacle)
+            return
+        if not node.end.is_drained:
+            self._move(EndCause.DRAINED)
+            self._drained_at = node.now
+        if node.end.sealed_by == node.me:
             self._finish()
-        elif not self._progress.is_drained:
-            self._wait("merging the last work")
-        elif self._progress.is_behind:
-            self._wait("fetching the newest model")
         else:
             self._await_agreement()
 
+    def _obstacle(self) -> EndCause | None:
+        """Returns what keeps the node from ending with the model that it holds."""
+        node = self.node
+        if not node.has_whole_model:
+            return EndCause.BEHIND
+        if node.end.sealed_by == node.me:
+            return None
+        if not self._progress.is_drained:
+            return EndCause.WORK_LEFT
+        return EndCause.BEHIND if self._progress.is_behind else None
+
+    def _move(self, cause: EndCause) -> None:
+        """Makes a transition. Nothing else changes the stage."""
+        end = self.node.end
+        end.stage = TRANSITIONS[end.stage][cause]
+        if not end.is_drained:
+            self.explanation = _EXPLANATIONS[end.stage]
+            self.awaited = []
+            self._agreed_at = None
+
     def _is_reached(self) -> bool:
-        orders, end = self.node.orders, self.node.end_tokens
+        orders = self.node.orders
+        end = self.node.end_tokens
         if orders and orders.has_finish:
             return True
         return end is not None and self._progress.tokens_merged >= end
 
-    def _wait(self, explanation: str) -> None:
-        self.is_finished = self.node.end.is_drained = False
-        self.explanation, self._agreed_at, self.awaited = explanation, None, []
-
     def _await_agreement(self) -> None:
-        node, heads, witnesses = self.node, self.node.heads, self._witnesses()
-        if not node.end.is_drained:
-            node.end.is_drained, self._drained_at = True, node.now
+        node = self.node
+        heads = self.node.heads
+        witnesses = self._witnesses()
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
         agreeing = [h for h in witnesses if h.is_drained and h.heads == heads]
         if agreeing:
@@ -169,7 +185,8 @@ class Ending:
             self._agreed_at = None
             self.explanation = "looking for other nodes that may hold a newer model"
         elif self._agreed_at is None:
-            self._agreed_at, self.explanation = node.now, "confirming the final model"
+            self._agreed_at = node.now
+            self.explanation = "confirming the final model"
         elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
             self._finish()
 
@@ -182,7 +199,9 @@ class Ending:
         return is_owners and node.now < self._drained_at + MISSING_S
 
     def _await_partners(self) -> None:
-        self.awaited, self._awaited_at, self._agreed_at = self.missing, self.node.now, None
+        self.awaited = self.missing
+        self._awaited_at = self.node.now
+        self._agreed_at = None
         sentence = (
             f"waiting up to {MISSING_S / 60:.0f} min for {self._missing_names()}, who may have "
             "finished the run without this machine. `p2pdiloco join` there serves that model, and "
@@ -209,9 +228,12 @@ class Ending:
         self.explanation = self._outcome()
         if not self.is_finished:
             node.note(f"the run is finished; {self.explanation}")
-        self.is_finished = True
-        if node.config.is_observer and self.is_final:
-            node.end.sealed_by = node.me
+            self._move(EndCause.SETTLED)
+        self._seal_if_final()
+
+    def _seal_if_final(self) -> None:
+        if self.node.config.is_observer and self.is_final:
+            self.node.end.sealed_by = self.node.me
 
     def _witnesses(self) -> list[Heartbeat]:
         """Returns the heartbeats to compare with. Members that leave are not replaced, since in a

@@ -18,6 +18,7 @@ from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.credentials import Credential
+from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger, Totals
 from p2pdiloco.protocol.lineage import Record, Signer
@@ -142,15 +143,26 @@ class Standstill:
 class RunEnd:
     """How far this node is in ending the run. `Ending` keeps it."""
 
+    stage: EndStage = EndStage.TRAINING
     since: float | None = None
-    is_drained: bool = False
-    """Whether the last work is merged, and no better model than ours is known."""
+    """When the node left `EndStage.TRAINING`."""
     agreed: list[str] = field(default_factory=list)
     """The digests of the heads that another node was last seen to end with."""
     confirmed: list[str] = field(default_factory=list)
     """The same for the nodes of other machines."""
     sealed_by: PeerId | None = None
     """The bootstrap peer, once it holds the final model. No other peer is followed then."""
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the last work is merged, and no better model than ours is known."""
+        return self.stage in (EndStage.COMPARING, EndStage.FINISHED)
+
+    def forget_agreement(self) -> None:
+        """Forgets who has ended with which model, because the run has moved on from it."""
+        self.agreed = []
+        self.confirmed = []
+        self.sealed_by = None
 
 
 Lease = tuple[PeerId | None, int, int]
@@ -230,12 +242,18 @@ class CoreState:
     reading: Reading | None = None
 
     def __post_init__(self) -> None:
+        self.started_at = self.now
         if self.config.by_invite:
             self.evidence.member_of = self.membership.member_of = self.member_of
 
     @property
     def heads(self) -> tuple[Head, ...]:
         return tuple(head_of(register.chain) for register in self.registers)
+
+    @property
+    def has_whole_model(self) -> bool:
+        """Whether every fragment is here, and none is being replaced."""
+        return all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
 
     @property
     def is_agreed(self) -> bool:
@@ -378,6 +396,7 @@ class CoreState:
         return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
+        """Whether the peer's heads are worth asking for. The strategy judges what it offers."""
         return self.cooled_down(peer) and self.end.sealed_by in (None, peer)
 
     def may_ask(self, peer: PeerId) -> bool:

@@ -27,12 +27,12 @@ from p2pdiloco.protocol.lineage import (
 from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor, election, lone_work, stream_tree
+from p2pdiloco.strategies.quorum import contributor, election, lone_work, offers, stream_tree
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
 from p2pdiloco.strategies.quorum.records import line_of, remember
-from p2pdiloco.strategies.quorum.rollback import Rollbacks, sound_part
+from p2pdiloco.strategies.quorum.rollback import Rollbacks
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
@@ -64,7 +64,7 @@ class Follower(StateFetcher):
         register.revert = revert
         self._distrust(register)
         register.asked = None
-        self.ask(register, self.check.rival or self.node.end.sealed_by or self.node.me)
+        self.ask(register, self.check.rivals.on_trial or self.node.end.sealed_by or self.node.me)
 
     # ---------------------------------------------------------------- learning of newer versions
 
@@ -181,22 +181,39 @@ class Follower(StateFetcher):
             return
         if self._forked(register, event.records) or self._lacks_snapshot(register, event):
             self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
-        elif (records := sound_part(node, register, event)) is None:
-            self.back_off(register, event.peer, "its lineage may not be followed")
-        elif (admitted := self._admitted(register, replace(event, records=records))) is not None:
+            return
+        admitted = self._admitted(register, event)
+        if admitted is not None:
             self._plan(register, replace(event, records=admitted))
 
     def _admitted(
-        self, register: QuorumRegister, page: events.RecordsFetched
+        self, register: QuorumRegister, offer: events.RecordsFetched
     ) -> tuple[Record, ...] | None:
-        """Cuts off unwitnessed work that may not be followed yet; None if the rest is of no use."""
-        records, reason = self.check.admitted(register, page)
-        if len(records) == len(page.records):
-            return page.records
-        if reason and records and register.gains_from(records[-1].weight):
-            return tuple(records)
-        if reason and register.asked is None:
-            self.back_off(register, page.peer, reason)
+        """Acts on the judgement of an offer. Returns the records to follow now, or None."""
+        match offers.judge(self.node, offer, self.check.rivals):
+            case offers.Follow(records):
+                return records
+            case offers.Try(records, work):
+                is_due = self.check.take(register, work, replace(offer, records=records))
+                return records if is_due else None
+            case offers.Refuse() as refusal:
+                return self._refuse(register, offer.peer, refusal)
+
+    def _refuse(
+        self, register: QuorumRegister, donor: PeerId, refusal: offers.Refuse
+    ) -> tuple[Record, ...] | None:
+        """Returns the records before the refused ones if they help, or backs off from the donor."""
+        node = self.node
+        if refusal.work:
+            self.check.announce_refusal(refusal.work)
+        if refusal.work and refusal.skips_maker:
+            leader, term, attempt = node.synchronizer_of(register)
+            if leader and node.invite_of(leader) == refusal.work.invite:
+                register.fence = max(register.fence, (term, attempt + 1))
+        if refusal.usable and register.gains_from(refusal.usable[-1].weight):
+            return refusal.usable
+        if register.asked is None:
+            self.back_off(register, donor, refusal.reason)
         return None
 
     def _plan(self, register: QuorumRegister, event: events.RecordsFetched) -> None:

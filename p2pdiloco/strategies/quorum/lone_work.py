@@ -66,7 +66,7 @@ def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list
     return [r for r in records if r.version >= work.start - 1 and not _is_checked(node, r)]
 
 
-def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> Sequence[Record]:
+def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
     """Returns the records that a node without a model to compare with may follow. It takes
     unwitnessed work as far as another invite's node holds it, and from its maker only if nobody
     else is there."""
@@ -77,7 +77,7 @@ def for_newcomer(node: QuorumState, page: RecordsFetched, started_at: float) -> 
     heard = node.membership.recent_heartbeats(node.now)
     heads = {m.peer: h.heads[p] for m, h in heard if node.invite_of(m.peer) != maker}
     held = {head.digest for head in heads.values() if head.version >= 0 and node.obeys(p, head)}
-    if not held and node.now > started_at + LISTEN_S:
+    if not held and node.now > node.started_at + LISTEN_S:
         return records
     sound = (r for r in records if r.digest in held or _is_trusted(node, r, records))
     last = max((record.version for record in sound), default=0)

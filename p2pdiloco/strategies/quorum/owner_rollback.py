@@ -55,7 +55,7 @@ class OwnerRollback:
         node, self._order = self.node, order
         self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
         node.going_back = set(self._stale)
-        node.end.sealed_by, node.end.agreed, node.end.confirmed = None, [], []
+        node.end.forget_agreement()
         for register in node.registers:
             if register.offer:
                 node.do(DropContribution(register.index))

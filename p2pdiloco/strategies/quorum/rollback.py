@@ -17,7 +17,6 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
 from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 REVERT_S = 20.0
@@ -138,11 +137,9 @@ def sound_part(
     also stays once our own lineage has left it out of the window: the donor's may never grow, as a
     bootstrap peer's does not.
     """
-    chain, revert = register.chain, register.revert
-    if (records := ordered_part(node, register.index, page.records)) is None:
-        return None
-    if node.end.sealed_by:
-        return records if page.peer == node.end.sealed_by else None
+    chain = register.chain
+    revert = register.revert
+    records = page.records
     is_abandoned = revert is not None and revert.cause is RevertCause.ABANDONED
     if page.peer in node.faulty and (page.peer != node.me or is_abandoned):
         return None

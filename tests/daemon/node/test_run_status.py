@@ -22,6 +22,7 @@ from protocol_builders import (
 from p2pdiloco.node import Node
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import RunSpec
@@ -117,7 +118,7 @@ def test_the_end_says_what_it_waits_for_and_then_how_to_export() -> None:
     run.order(Finish())
     assert run.text().startswith(f"The run is ending: {run.node.ending.explanation}.")
     assert "ended by the owner" in run.text() and "export" not in run.text()
-    run.node.ending.is_finished = True
+    run.node.state.end.stage = EndStage.FINISHED
     assert run.metrics()['state{state="finished"}'] and "p2pdiloco export" in run.text()
 
 

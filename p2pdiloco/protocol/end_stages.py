@@ -1,0 +1,49 @@
+"""The stages in which a node ends a run, and every transition between them.
+
+`ending.py` observes the causes. ARCHITECTURE.md draws this table, and a test compares the two.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+
+
+class EndStage(Enum):
+    TRAINING = auto()
+    MERGING = auto()
+    """The learner has stopped, and its last work is being merged."""
+    FETCHING = auto()
+    """The node's model is incomplete, or a member has a better one."""
+    COMPARING = auto()
+    """The node waits for the others to end with the same model."""
+    FINISHED = auto()
+    """The node waits no longer. Its model is final only if another node has ended with it too."""
+
+
+class EndCause(Enum):
+    REACHED = auto()
+    """The model has the run's tokens, or the owner has ordered the end."""
+    REOPENED = auto()
+    """Neither holds any more."""
+    WORK_LEFT = auto()
+    """A round, an audit or a trial is still open, or a learner has unmerged steps."""
+    BEHIND = auto()
+    """There is something to fetch."""
+    DRAINED = auto()
+    """There is nothing to merge or to fetch."""
+    SETTLED = auto()
+    """The others agree, or the time to wait for them is over."""
+
+
+_AT_THE_END = {
+    EndCause.REOPENED: EndStage.TRAINING,
+    EndCause.WORK_LEFT: EndStage.MERGING,
+    EndCause.BEHIND: EndStage.FETCHING,
+}
+
+TRANSITIONS: Mapping[EndStage, Mapping[EndCause, EndStage]] = {
+    EndStage.TRAINING: {EndCause.REACHED: EndStage.MERGING},
+    EndStage.MERGING: {**_AT_THE_END, EndCause.DRAINED: EndStage.COMPARING},
+    EndStage.FETCHING: {**_AT_THE_END, EndCause.DRAINED: EndStage.COMPARING},
+    EndStage.COMPARING: {**_AT_THE_END, EndCause.SETTLED: EndStage.FINISHED},
+    EndStage.FINISHED: _AT_THE_END,
+}

@@ -1,0 +1,43 @@
+"""Decides whose seal a node obeys at the end of a run.
+
+The bootstrap peer *seals* a final model. A member that returns later takes that model, however much
+it has trained alone. Only a heavier model that is confirmed breaks the seal, since the bootstrap
+peer may have missed the real end.
+"""
+
+from collections.abc import Sequence
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.wire import Head, Heartbeat
+
+
+def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
+    """Returns the sort key of a whole model: its lineages' weight, or in gossip its rounds."""
+    epoch = sum(h.epoch for h in heads)
+    witnessed = sum(h.tokens_witnessed for h in heads)
+    tokens = sum(h.tokens_total for h in heads)
+    versions = sum(h.version for h in heads)
+    return epoch, witnessed, tokens, versions, [h.digest for h in heads]
+
+
+def sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerId | None:
+    """Returns the peer whose seal holds after this heartbeat."""
+    sealer = node.end.sealed_by
+    if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
+        return None if sealer == sender else sealer
+    ours = rank_of(node.heads)
+    theirs = rank_of(heartbeat.heads)
+    if sender in node.config.genesis_donors[:1]:
+        is_ours_better = node.is_confirmed and ours > theirs
+        return sender if heartbeat.is_sealed and not is_ours_better else None
+    is_theirs_better = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
+    return None if sealer == node.me and is_theirs_better else sealer
+
+
+def has_lapsed(node: CoreState) -> bool:
+    """Whether the sealer has fallen silent, or this node no longer holds what it has sealed."""
+    sealer = node.end.sealed_by
+    if sealer == node.me:
+        return not node.has_whole_model
+    return sealer is not None and not node.is_alive(sealer)

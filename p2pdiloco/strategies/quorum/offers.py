@@ -1,0 +1,139 @@
+"""Judges a lineage that a donor offers. `judge` is the only place that decides what to follow.
+
+The records' signatures and links are checked before. Whether a lineage that may be followed is
+heavier than ours, and how to reach it, is decided afterwards, in `transfer.py`.
+"""
+
+from dataclasses import dataclass, replace
+
+from p2pdiloco.protocol.events import RecordsFetched
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum.lone_work import LoneWork
+from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
+from p2pdiloco.strategies.quorum.rivals import Rivals
+from p2pdiloco.strategies.quorum.rollback import sound_part
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+BRIEF_S = 30.0
+"""The shortest unwitnessed work, or two periods, that is worth a trial to members that can merge
+with each other. Otherwise one member could keep all the others in trials."""
+
+
+@dataclass(frozen=True, slots=True)
+class Follow:
+    """The node may follow these records. They can end before the donor's head."""
+
+    records: tuple[Record, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Try:
+    """The node may follow these records on trial, and the held-out loss then decides."""
+
+    records: tuple[Record, ...]
+    work: LoneWork
+
+
+@dataclass(frozen=True, slots=True)
+class Refuse:
+    """The node must not follow the lineage to its head."""
+
+    reason: str
+    usable: tuple[Record, ...] = ()
+    """The records before the refused ones."""
+    work: LoneWork | None = None
+    """The unwitnessed work that is refused, if that is the reason."""
+    skips_maker: bool = False
+    """Whether the work's maker loses its turn as synchronizer, as it opens no round on our head."""
+
+
+Judgement = Follow | Try | Refuse
+
+
+def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement:
+    """Applies the rules in the order of their precedence. Each sees what those before it left."""
+    register = node.registers[offer.fragment]
+
+    # 1. The owner's rollback.
+    records = ordered_part(node, offer.fragment, offer.records)
+    if records is None:
+        return Refuse("its lineage does not match the owner's orders")
+
+    # 2. The bootstrap peer's seal.
+    if node.end.sealed_by not in (None, offer.peer):
+        return Refuse("the run has ended with the bootstrap peer's model")
+
+    # 3. Proof that a member is faulty, which does not count against a sealed model.
+    if not node.end.sealed_by:
+        records = sound_part(node, register, replace(offer, records=records))
+    if records is None:
+        return Refuse("its lineage rests on a faulty member")
+    offer = replace(offer, records=records)
+
+    # 4. The trial of a rival's lineage, or its outcome.
+    objection = rivals.objection_to(offer)
+    if objection:
+        return Refuse(objection)
+
+    # 5. Witnesses.
+    if not _needs_witnesses(node, offer.peer):
+        return Follow(records)
+    if register.chain is None or register.index in node.going_back:
+        return _judge_without_model(node, offer)
+    work = lone_work.find(node, register, records)
+    if work is None or not register.gains_from(records[-1].weight):
+        return Follow(records)
+
+    # 6. The held-out loss, for unwitnessed work that is worth a trial.
+    return _judge_unwitnessed(node, records, work, is_rivals=rivals.on_trial is not None)
+
+
+def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
+    """Whether the donor's merges must be witnessed or checked. A convicted node needs neither,
+    because it will never vouch for what it follows."""
+    is_trusted = donor in (node.me, node.end.sealed_by)
+    return node.config.by_invite and not is_trusted and not node.proof_against(node.me)
+
+
+def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:
+    """Judges for a node that has no model of its own to compare the loss with."""
+    usable = tuple(lone_work.for_newcomer(node, offer))
+    if len(usable) == len(offer.records):
+        return Follow(usable)
+    return Refuse("its unwitnessed work is not known to have passed a check", usable)
+
+
+def _judge_unwitnessed(
+    node: QuorumState, records: tuple[Record, ...], work: LoneWork, is_rivals: bool
+) -> Judgement:
+    register = node.registers[records[-1].fragment]
+    usable = tuple(record for record in records if record.version < work.start)
+    if work.flaw:
+        return Refuse(f"its unwitnessed work is refused: {work.flaw}", usable, work)
+    if not (is_rivals or node.refused_work.over(PeerId(work.invite), node.now)):
+        return Refuse("its unwitnessed work has failed the check", usable, work)
+    if _is_too_brief(node, register, work):
+        reason = "it has merged alone while others can merge with each other"
+        return Refuse(reason, usable, work, skips_maker=True)
+    if _observes_only_member(node, register, work):
+        return Follow(records)
+    return Try(records, work)
+
+
+def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
+    """Whether the other members would lose more time in a trial than the work has taken."""
+    period_s = node.times.inner_steps * node.pace_s()
+    is_new = register.index not in node.trial.heads and not work.has_lapsed_witness
+    is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
+    return is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1
+
+
+def _observes_only_member(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
+    """Whether we are the bootstrap peer of a run with one invite, with nobody to protect."""
+    if not node.config.is_observer or register.index in node.trial.heads:
+        return False
+    head = register.chain.head if register.chain else None
+    is_new = head is None or (head.invite == work.invite and not head.tokens_witnessed)
+    return is_new and node.training_invites() <= {work.invite}
