@@ -12,6 +12,7 @@ import time
 import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any
@@ -26,6 +27,7 @@ from p2pdiloco_bootstrap.libp2p.host import ANNOUNCE_RETRY_S, Host
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.invite import unpack_or_none
+from p2pdiloco_bootstrap.membership.key_use import Session, session_in
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
@@ -40,6 +42,10 @@ NUM_SHARDS = 16
 RECORD_LIFETIME_S = 600.0
 """Long beside the half hour a DHT may be without a reader, short beside a night: a node that left
 without goodbye is forgotten in ten minutes."""
+
+OUTLIVE_S = 0.001
+"""The DHT keeps the record that expires last. Ours outlives that of another session by this much,
+so that it is taken even if that session's clock was ahead."""
 
 ADDRESSES_MAX = 16
 ROLES_MAX = 8
@@ -73,6 +79,7 @@ class Announcement:
     """Its measured bytes per second, which those it relays for share. It is 0 if unknown."""
     has_tunnel: bool = False
     """A record names no relays, so it cannot lead a node to a server that its run does not name."""
+    session: Session | None = None
 
     def depends_on(self, relay: str) -> bool:
         """Whether it would lose members without this relay, having no other."""
@@ -98,6 +105,29 @@ class ClockOffset:
         )
 
 
+class DiscoveryWarnings:
+    """Warns of a failing DHT and of a wrong clock when they begin, and not at every look."""
+
+    def __init__(self) -> None:
+        self._is_failing = False
+        self._is_clock_wrong = False
+
+    def failed(self, error: Exception, host: Host) -> None:
+        """A silent p2pd is reported as such, and is no fault of the DHT."""
+        if not (self._is_failing or host.is_silent):
+            log.warning("discovery: %s", str(error) or "no answer from the DHT in time")
+            self._is_failing = True
+
+    def succeeded(self, offset: ClockOffset | None) -> None:
+        self._is_failing = False
+        if offset is None:
+            return
+        problem = offset.problem()
+        if problem and not self._is_clock_wrong:
+            log.warning("%s", problem)
+        self._is_clock_wrong = problem is not None
+
+
 class Discovery:
     """The members of one run, as one host reads and writes them."""
 
@@ -113,9 +143,31 @@ class Discovery:
     ) -> bool:
         """Writes or renews our record; False when no node (not even ours) took it."""
         self._roles = roles
+        key_use = self._host.key_use
+        other = await self._record_of_other_session()
+        expires_at = time.time() + lifetime_s
+        if other is None or other.session is None:
+            return await self._store(roles, expires_at)
+        key_use.answer(other.session)
+        try:
+            return await self._store(roles, max(expires_at, other.expires_at + OUTLIVE_S))
+        finally:  # A node may stop on this verdict, so its twin gets our answer first.
+            key_use.judge(other.session, other.announced_at)
+
+    async def _record_of_other_session(self) -> Announcement | None:
+        """Returns the record of our key, if an earlier life or a twin has written it."""
+        token = self._host.key_use.session.token
+        with suppress(TimeoutError):
+            for record in await self._read([_shard_of(self._host.peer_id)]):
+                if record.peer == self._host.peer_id and record.session:
+                    return None if record.session.token == token else record
+        return None
+
+    async def _store(self, roles: Sequence[str], expires_at: float) -> bool:
         now = time.time()
         addresses = (await self._host.addresses())[:ADDRESSES_MAX]
         fields: dict[str, object] = {"addresses": addresses, "roles": list(roles), "at": now}
+        fields["session"] = list(self._host.key_use.session)
         if via := await self._host.relays_in_use():
             fields["via"] = list(via[:ROLES_MAX])
         if self._host.uplink:
@@ -128,7 +180,7 @@ class Discovery:
         peer = self._host.peer_id
         key = self._key(_shard_of(peer))
         async with asyncio.timeout(search_timeout_s(self._host.dht, DHT_TIMEOUT_S)):
-            return bool(await self._host.dht.store(key, content, now + lifetime_s, subkey=peer))
+            return bool(await self._host.dht.store(key, content, expires_at, subkey=peer))
 
     async def announce_again(self) -> None:
         """Renews our record, if there is one: our addresses have changed."""
@@ -137,19 +189,14 @@ class Discovery:
 
     async def keep_announced(self, roles: Sequence[str] = ()) -> None:
         """Renews our record until cancelled, and warns when our clock differs from the peers'."""
-        said = None
+        problems = DiscoveryWarnings()
         while True:
             stored = False
             try:
                 stored = await self.announce(roles)
-                offset = await self.clock_offset()
+                problems.succeeded(await self.clock_offset())
             except OSError as error:  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
-                log.warning("cannot renew our record in the DHT: %s", str(error) or "timed out")
-            else:
-                problem = offset and offset.problem()
-                if problem and problem != said:
-                    log.warning("%s", problem)
-                said = problem
+                problems.failed(error, self._host)
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 
     async def members(self) -> tuple[Announcement, ...]:
@@ -254,6 +301,7 @@ def _member_of(peer: str, content: object, expires_at: float) -> Announcement | 
                 via=_texts(rest.get("via")),
                 uplink=_rate(rest.get("uplink")),
                 has_tunnel=rest.get("tunnel") is True,
+                session=session_in(rest.get("session")),
             )
     return None
 

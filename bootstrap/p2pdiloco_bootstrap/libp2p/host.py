@@ -115,6 +115,7 @@ class Host:
         self.identity = identity
         self.gate = options.gate
         self.round_trips = options.round_trips
+        self.key_use = options.key_use
         self.tunnel = control.tunnel
         self.last_addresses: tuple[str, ...] = ()
         """The last result of `addresses`."""
@@ -158,6 +159,11 @@ class Host:
     @property
     def daemon_pid(self) -> int:
         return self._daemon.pid
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether p2pd does not answer just now. What it said of its connections is then stale."""
+        return self._daemon.is_silent
 
     def session(self) -> aiohttp.ClientSession:
         """Returns the session for requests to `peer_url(peer, path)`. The host closes it."""
@@ -327,7 +333,7 @@ class Host:
             await runner.cleanup()
 
     async def watch(self) -> NoReturn:
-        """Raises `DaemonEnded` when p2pd exits, or the exception of a failed background task."""
+        """Raises `DaemonEnded` when p2pd exits or hangs, or the error of a background task."""
         ended = asyncio.create_task(self._daemon.wait_ended(), name="p2pd ends")
         try:
             await asyncio.wait((ended, *self._maintenance), return_when=asyncio.FIRST_COMPLETED)
@@ -501,6 +507,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             host._maintenance.append(asyncio.create_task(work, name=name))
             stack.push_async_callback(_cancelled, host._maintenance[-1])
 
+        maintain(daemon.kill_when_hung(control.connections), "p2pd watchdog")
         if options.throttle:
             maintain(options.throttle.follow(TcpMeter(daemon.pid), host.tunnel), "traffic meter")
         if handshakes:

@@ -14,6 +14,7 @@ from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse, why_no_tunnel
 
 RELAY_BUFFER_BYTES = 16 * 1024
@@ -45,6 +46,7 @@ class HostOptions:
     """It caps and counts the traffic, except what p2pd relays for others."""
     may_relay: bool = True
     round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False)
+    key_use: KeyUse = field(default_factory=KeyUse, compare=False)
 
 
 def may_need_relays(options: HostOptions) -> bool:

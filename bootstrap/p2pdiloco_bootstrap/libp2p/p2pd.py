@@ -6,16 +6,18 @@ goodbye, and bootstrap peers that may be down without failing the start.
 """
 
 import asyncio
+import errno
 import importlib.resources
 import logging
 import os
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.silence import Silence
 
 log = logging.getLogger(__name__)
 
@@ -25,12 +27,24 @@ START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 2.0
 """After SIGTERM; then SIGKILL. p2pd keeps nothing that would need saving."""
 
+POLL_S = 2.0
+"""The pause between two queries that show whether p2pd works. Each takes it a millisecond."""
+
+ANSWER_S = 4.0
+"""The time limit of such a query."""
+
+HUNG_S = 60.0
+"""p2pd hangs once it has been silent for this long; see `Silence` for the time that counts."""
+
+STOPPED_S = 18.0
+"""The deadline of a p2pd that a signal has stopped, which no slow machine explains."""
+
 _LINES_KEPT = 20
 """Last lines of output, for the message when p2pd ends by itself."""
 
 
 class DaemonEnded(ConnectionError):
-    """p2pd has exited unexpectedly."""
+    """p2pd has exited unexpectedly, or was killed because it hung."""
 
 
 class NetworkDaemon:
@@ -39,14 +53,50 @@ class NetworkDaemon:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
         self._lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        self._silence = Silence(process.pid)
+        self._has_hung = False
 
     @property
     def pid(self) -> int:
         return self._process.pid
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether p2pd has left the last queries of `kill_when_hung` unanswered."""
+        return self._silence.total_s > ANSWER_S
+
+    async def kill_when_hung(self, query: Callable[[], Awaitable[object]]) -> None:
+        """Polls p2pd until cancelled. If it hangs, it is killed, which `wait_ended` reports."""
+        while self._silence.charged_s < HUNG_S and self._silence.stopped_s < STOPPED_S:
+            await asyncio.sleep(POLL_S)
+            await self._poll(query)
+        self._has_hung = True
+        with suppress(ProcessLookupError):
+            self._process.kill()
+        await asyncio.Event().wait()
+
+    async def _poll(self, query: Callable[[], Awaitable[object]]) -> None:
+        now = asyncio.get_running_loop().time
+        asked_at = now()
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                await query()
+        except TimeoutError:
+            # A late timeout shows that this process did not run, and says nothing about p2pd.
+            if now() < asked_at + ANSWER_S + POLL_S:
+                await self._silence.add(POLL_S + ANSWER_S)
+        except OSError as error:  # The socket of a hung p2pd refuses once its backlog is full.
+            if not _lacks_descriptors(error):
+                await self._silence.add(POLL_S)
+        else:
+            self._silence.reset()
+
     async def wait_ended(self) -> DaemonEnded:
         """Returns when the process has ended, with the reason as an exception to raise."""
         code = await self._process.wait()
+        if self._has_hung:
+            silent_s = self._silence.total_s
+            return DaemonEnded(f"the network process p2pd hung for {silent_s:.0f} s and was killed")
         last = f"; its last words: {self._lines[-1]}" if self._lines else ""
         return DaemonEnded(
             f"the network process p2pd (pid {self.pid}) ended with code {code}{last}"
@@ -141,6 +191,12 @@ async def _spawn(
             f"cannot start the network process {binary}: {error.strerror}; "
             "reinstall hivemind for this machine (Linux or macOS; on Windows use WSL)"
         ) from error
+
+
+def _lacks_descriptors(error: OSError) -> bool:
+    """Whether a query has failed because this process could not open a socket."""
+    cause = error.__cause__
+    return isinstance(cause, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def _start_failed(output: str) -> UserError:

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public_key_of
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
+from p2pdiloco_bootstrap.silence import Silence
 from p2pdiloco_bootstrap.tunnel import messages
 from p2pdiloco_bootstrap.tunnel.messages import Message, Report
 
@@ -28,7 +29,7 @@ POLL_S = 1.0
 
 SILENT_POLLS_MAX = 20
 """The child counts as hung after this many polls without an answer. We count polls, not seconds,
-so that a suspend does not trigger it."""
+so that a suspend does not trigger it. Those in which it waits for a core count less."""
 
 RESTART_S = (0.5, 30.0)
 """The first and the longest pause before a restart. It doubles after each early exit."""
@@ -117,7 +118,8 @@ class Tunnel:
         self._dials: dict[str, asyncio.Future[messages.Dialed]] = {}
         self._has_reported = asyncio.Event()
         self._has_child = asyncio.Event()
-        self._silent_polls = 0
+        self._has_answered = False
+        self._has_hung = False
         self._last_words = ""
         self._online_at = _now()
         self._failure = None if self.is_installed else NOT_INSTALLED
@@ -217,7 +219,7 @@ class Tunnel:
         assert child.stdout and child.stderr
         self.pid = child.pid
         self._input = child.stdin
-        self._silent_polls = 0
+        self._has_hung = False
         self._last_words = ""
         self._online_at = _now()
         self._send(self._start)
@@ -233,16 +235,22 @@ class Tunnel:
         finally:
             await _stop(child)
         how = f"ended with code {child.returncode}"
-        if self._silent_polls > SILENT_POLLS_MAX:
+        if self._has_hung:
             how = "hung"
         last_words = f" ({self._last_words})" if self._last_words else ""
         return f"the tunnel's process {how}{last_words}, and is started again"
 
     async def _poll(self, child: asyncio.subprocess.Process) -> None:
-        while self._silent_polls <= SILENT_POLLS_MAX:
-            self._silent_polls += 1
+        silence = Silence(child.pid)
+        while silence.charged_s <= SILENT_POLLS_MAX * POLL_S:
+            self._has_answered = False
             self._send(messages.Poll())
             await asyncio.sleep(POLL_S)
+            if self._has_answered:
+                silence.reset()
+            else:
+                await silence.add(POLL_S)
+        self._has_hung = True
         with suppress(ProcessLookupError):
             child.kill()
 
@@ -276,7 +284,7 @@ class Tunnel:
         self.report = report
         self.legs = {leg: self._path_of(link) for link in report.links for leg in link.legs}
         self._failure = None
-        self._silent_polls = 0
+        self._has_answered = True
         if report.home_relay:
             self._online_at = _now()
         self._has_reported.set()

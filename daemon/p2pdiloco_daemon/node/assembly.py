@@ -43,6 +43,7 @@ from p2pdiloco_daemon.shell.strategies.gossip.handlers import GossipHandlers
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings
 from p2pdiloco_daemon.shell.strategies.hybrid import HybridHandlers
 from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
+from p2pdiloco_daemon.shell.twins import outlast_twins
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -110,6 +111,7 @@ class OpenNode:
             "lag monitor": self.reporter.lag.run(),
             "merge rate": self.reporter.keep_measuring(),
             "round trips": report_round_trips(shell, self._peer.traffic),
+            "twins": outlast_twins(shell, self._peer.network.key_use, self.look_again),
             "count of writes": self.reporter.writes.run(),
             "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
         }

@@ -52,10 +52,13 @@ logger = logging.getLogger(__name__)
 class NetworkReport(Protocol):
     """The part of `peers.network.Network` that the status reads."""
 
-    problem: str | None
     restarts: int
     last_error: str | None
 
+    @property
+    def problem(self) -> str | None: ...
+    @property
+    def has_twin(self) -> bool: ...
     def isolation_reason(self) -> str | None: ...
     def refusal(self) -> str | None: ...
     def reach(self) -> str | None: ...
@@ -182,6 +185,8 @@ class StatusBuilder:
             file_problem=provision.files.problem,
             is_receiving=provision.is_receiving,
             network_problem=network.problem if network else None,
+            has_twin=bool(network and network.has_twin),
+            is_first_peer=self.is_observer,
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,

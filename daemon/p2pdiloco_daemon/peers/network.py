@@ -1,4 +1,4 @@
-"""Keeps the node on the network, with a new host whenever its p2pd exits.
+"""Keeps the node on the network, with a new host whenever its p2pd exits or hangs.
 
 Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
 protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
@@ -24,6 +24,9 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.streams import new_session
 from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.key_use import KeyUse
+from p2pdiloco_daemon.status.diagnosis import advice_on_twin
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 HEALTHY_S = 60.0
 """A p2pd that ran for this long resets the restart backoff."""
@@ -33,6 +36,8 @@ DEATHS_MAX = 8
 
 RESTART_DELAY_MAX_S = 8.0
 """Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
+
+KEY_IN_USE = "this node's key is in use on another machine, as happens when a directory is copied"
 
 Work = Callable[[Host], Coroutine[Any, Any, None]]
 """A task that runs on a host, and is cancelled when the host ends."""
@@ -109,8 +114,14 @@ class Network:
         self._is_traffic_limited = False
         self.session = new_session(self._open_stream, self._on_silence, self._throttle)
         self.restarts = 0
-        self.problem: str | None = None
-        """The reason why there is no host just now."""
+        self.key_use = KeyUse()
+        self.key_use.on_twin = self._on_twin
+        self.new_key_advice: str | None = None
+        """How a member gets a key of its own. With it, the later of two twins leaves the run. A
+        bootstrap peer or a relay has none, and stays, because others depend on it."""
+        self._must_give_way = False
+        self._told_twin: bytes | None = None
+        self._outage: str | None = None
         self.last_error: str | None = None
         self._options = options
         self._current: _HostSession | None = None
@@ -124,6 +135,18 @@ class Network:
     def host(self) -> Host | None:
         """The current host; None while p2pd restarts."""
         return self._current.host if self._current else None
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why no host works just now."""
+        if self.host and self.host.is_silent:
+            return "p2pd does not answer, and is restarted if that lasts"
+        return self._outage
+
+    @property
+    def has_twin(self) -> bool:
+        """Whether another machine has just been proven to use this node's key."""
+        return self.key_use.twin is not None
 
     @property
     def may_relay(self) -> bool:
@@ -171,7 +194,7 @@ class Network:
 
     def paths(self) -> Mapping[str, PeerPath]:
         """Returns how each peer is reached, or why it is not."""
-        return self.host.paths() if self.host else {}
+        return self.host.paths() if self.host and not self.problem else {}
 
     def why_stays_relayed(self) -> str | None:
         """Returns the cause if this node depends on a free relay for all its tunnels."""
@@ -227,14 +250,33 @@ class Network:
         deaths, loop = Deaths(), asyncio.get_running_loop()
         while not self._is_closing:
             started = loop.time()
-            if (reason := await self._live()) is None or self._is_closing:
+            reason = await self._live()
+            if self._must_give_way:
+                raise UserError(
+                    f"{KEY_IN_USE}. The node there started first, so this one has stopped. "
+                    f"{self.new_key_advice}"
+                )
+            if reason is None or self._is_closing:
                 continue
             delay_s = deaths.one_more(reason, loop.time() - started)
             self.restarts += 1
             self.last_error = reason
-            self.problem = f"{reason}; it is started again"
-            logger.warning("%s in %.0f s; training continues", self.problem, delay_s)
+            self._outage = f"{reason}; it is started again"
+            logger.warning("%s%s", self._outage, f" in {delay_s:.0f} s" if delay_s else "")
             await asyncio.sleep(delay_s)
+
+    def _on_twin(self) -> None:
+        twin = self.key_use.twin
+        assert twin
+        if self.new_key_advice and self.key_use.is_later:
+            # The network ends before the node says goodbye, which would count for its twin too.
+            self._must_give_way = True
+            if self._current and not self._current.ended.done():
+                self._current.ended.set_result(None)
+        elif twin.token != self._told_twin:
+            self._told_twin = twin.token
+            advice = advice_on_twin(is_member=self.new_key_advice is not None)
+            logger.warning("%s. %s", KEY_IN_USE, advice)
 
     def _replace_unfit_host(self) -> None:
         current = self._current
@@ -246,7 +288,12 @@ class Network:
     async def _live(self) -> str | None:
         """Runs one host from start to end, and returns why it ended."""
         try:
-            options = replace(self._options(), throttle=self._throttle, may_relay=self.may_relay)
+            options = replace(
+                self._options(),
+                throttle=self._throttle,
+                may_relay=self.may_relay,
+                key_use=self.key_use,
+            )
             self._gate = options.gate
             async with open_host(options) as host:
                 return None if self._is_closing else await self._serve(host, options.may_relay)
@@ -261,9 +308,9 @@ class Network:
             watching = current.run(host.watch(), "p2pd")
             if self._work:
                 self._start_work(current)
-            if self.problem:
-                logger.info("the network is there again")
-            self.problem = None
+            if self._outage:
+                logger.info("the network is there again", extra=ESSENTIAL)
+            self._outage = None
             self._opened.set()
             self._replace_unfit_host()  # a limit may have changed while it started
             try:

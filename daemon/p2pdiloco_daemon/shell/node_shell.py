@@ -69,6 +69,8 @@ class NodeShell:
         self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""
+        self.is_twin_rumoured = False
+        """Whether a peer has reported a later start of this node, which proves nothing."""
         self.storage = storage
         self.exchange = exchange
         self._tasks = tasks
@@ -151,8 +153,16 @@ class NodeShell:
         """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""
         if self._inbox.qsize() >= INBOX_MAX:
             return False
-        self.post(events.MessageArrived(PeerId(peer), wire.unpack(body), self.credential_of(peer)))
+        message = wire.unpack(body)
+        if isinstance(message, wire.Heartbeat) and self._reports_twin(message):
+            self.is_twin_rumoured = True
+        self.post(events.MessageArrived(PeerId(peer), message, self.credential_of(peer)))
         return True
+
+    def _reports_twin(self, heartbeat: wire.Heartbeat) -> bool:
+        state = self.node.state
+        ours = (each for each in heartbeat.sightings if each.peer == state.me)
+        return any(each.incarnation > state.config.incarnation for each in ours)
 
     def _carry_out(self, action: actions.Action) -> None:
         match action:

@@ -12,7 +12,7 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco_bootstrap.libp2p.discovery import Discovery, credential_in
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery, DiscoveryWarnings, credential_in
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.learner.report import LearnerReport
@@ -81,6 +81,7 @@ async def discover(
         host.remember(peer, addresses)
     if remembered:
         shell.post(events.PeersFound(tuple(remembered)))
+    problems = DiscoveryWarnings()
     pause_s, longest_s = DISCOVERY_S
     state, now = shell.node.state, asyncio.get_running_loop().time
     while True:
@@ -97,11 +98,9 @@ async def discover(
             members = tuple(found)
             remembered = dict(islice((found | remembered | found).items(), PEERS_REMEMBERED))
             storage.save_peers(remembered)  # known or not: a full disk may have refused it
-            offset = await discovery.clock_offset()
-            if offset and (problem := offset.problem()):
-                logger.warning("%s", problem)
+            problems.succeeded(await discovery.clock_offset())
         except Expected as error:
-            logger.warning("discovery: %s", str(error) or "no answer from the DHT in time")
+            problems.failed(error, host)
         shell.post(events.PeersFound(members, credentials))
         looked_at = now()
         while not await is_set_within(look_again, pause_s):

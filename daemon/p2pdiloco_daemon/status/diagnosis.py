@@ -81,6 +81,9 @@ class Facts:
     """Why it trains on the CPU although a GPU is there."""
 
     network_problem: str | None = None
+    has_twin: bool = False
+    """Whether another machine has just signed with this node's key."""
+    is_first_peer: bool = False
     refusal: str | None = None
     isolation_reason: str | None = None
     """Why no bootstrap peer is connected."""
@@ -133,6 +136,16 @@ def diagnose(facts: Facts) -> Diagnosis:
     if facts.num_dependents and foremost.cause in _SERVING and foremost in shown:
         shown[shown.index(foremost)] = replace(foremost, advice=_on_dependents(facts))
     return Diagnosis(foremost.cause.state, shown)
+
+
+def advice_on_twin(*, is_member: bool) -> str:
+    """Returns the advice for a peer that stays although another machine uses its key."""
+    if not is_member:
+        return "Stop one of the two with Ctrl-C. Invites name this key, so it cannot be replaced."
+    return (
+        "This node started first and continues. The other one stops, and prints the command that "
+        "gives it a key of its own."
+    )
 
 
 def is_disk_full(error: str | None) -> bool:
@@ -257,7 +270,7 @@ def _connection(facts: Facts) -> Finding | None:
             Cause.NETWORK_DOWN,
             "This node's network process is down.",
             f"{facts.network_problem.rstrip('.')}.",
-            "If this keeps happening, see what ends p2pd on this machine.",
+            "If this keeps happening, see what stops or ends p2pd on this machine.",
         )
     if facts.hears_anybody or facts.is_receiving or not facts.refusal:
         return None
@@ -266,6 +279,17 @@ def _connection(facts: Facts) -> Finding | None:
         "The run's members refuse this node.",
         f"Member {facts.refusal}.",
         "The connection works. Check this machine's clock, or ask the owner for a new invite.",
+    )
+
+
+def _key_in_use(facts: Facts) -> Finding | None:
+    if not facts.has_twin:
+        return None
+    return Finding.of(
+        Cause.KEY_IN_USE,
+        "Another machine has used this node's key in the last minutes.",
+        "That happens when a node's directory is copied.",
+        advice_on_twin(is_member=not facts.is_first_peer),
     )
 
 
@@ -521,6 +545,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     _learner_dead,
     _learner_stuck,
     _rollouts_dead,
+    _key_in_use,
     _connection,
     _unavailable,
     _faulty,

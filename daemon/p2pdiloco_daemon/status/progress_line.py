@@ -33,6 +33,10 @@ NAMES_MAX = 6
 
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 
+_LOGGED_AT_SOURCE = (Cause.KEY_IN_USE, Cause.FILE_UNAVAILABLE)
+"""The part that finds one of these problems logs all that the page says of it."""
+_DETAIL_LOGGED_AT_SOURCE = (Cause.DISK_FULL, Cause.REFUSED, Cause.ROLLOUTS_DEAD)
+
 logger = logging.getLogger(__name__)
 
 
@@ -48,10 +52,13 @@ class ProblemLog:
         self._num_looks += 1
         self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
         for each in status.findings:
+            if each.cause in _LOGGED_AT_SOURCE:
+                continue
             needs_user = each.cause.is_problem or each.cause is Cause.SCRIPT_RESTS
             if needs_user and self._ages[each.cause] >= PROBLEM_LOOKS:
                 if self._num_looks > self._known_until.get(each.cause, 0):
-                    words = filter(None, (each.headline, each.detail, each.advice))
+                    detail = "" if each.cause in _DETAIL_LOGGED_AT_SOURCE else each.detail
+                    words = filter(None, (each.headline, detail, each.advice))
                     logger.warning("%s", printable(" ".join(words)))
                 self._known_until[each.cause] = self._num_looks + REPEAT_LOOKS
 

@@ -14,6 +14,7 @@ from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.membership.key_use import Session
 from p2pdiloco_daemon.peers import network as networks
 from p2pdiloco_daemon.peers.network import DEATHS_MAX, HEALTHY_S, Network, running_network
 
@@ -26,6 +27,7 @@ class FakeHost:
     def __init__(self) -> None:
         self.dead = asyncio.Event()
         self.is_closed = False
+        self.is_silent = False
 
     async def watch(self) -> None:
         await self.dead.wait()
@@ -237,5 +239,49 @@ def test_a_limited_node_never_relays_and_changing_a_limit_is_no_death(hosts: Fak
             assert (network.restarts, network.last_error) == (0, None)
             with pytest.raises(ValueError, match="at least"):
                 network.cap_upload(1000.0)
+
+    run_virtual(main())
+
+
+def test_a_silent_p2pd_is_the_problem_until_it_answers(hosts: FakeHosts) -> None:
+    async def main() -> None:
+        async with running_network(lambda: OPTIONS, lambda: None) as network:
+            hosts.opened[0].is_silent = True
+            assert "p2pd does not answer" in str(network.problem)
+            hosts.opened[0].is_silent = False
+            assert network.problem is None
+
+    run_virtual(main())
+
+
+async def meet_twin(started_later_s: float, advice: str | None) -> None:
+    async with running_network(lambda: OPTIONS, lambda: None) as network:
+        network.new_key_advice = advice
+        ours = network.key_use.session
+        twin = Session(ours.started_at + started_later_s, b"twin", replaces=ours.token)
+        for written_at in (1.0, 2.0):
+            network.key_use.judge(twin, written_at)
+            await asyncio.sleep(1)
+
+
+def test_the_later_of_two_members_with_one_key_stops_with_the_advice(hosts: FakeHosts) -> None:
+    with pytest.raises(UserError, match=r"key is in use on another machine.* Run this$"):
+        run_virtual(meet_twin(-1, "Run this"))
+    assert len(hosts.opened) == 1
+
+
+@pytest.mark.parametrize(("later_s", "advice"), [(1, "Run this"), (1, None), (-1, None)])
+def test_the_earlier_member_and_any_bootstrap_peer_stay_and_warn_once(
+    later_s: float, advice: str | None, hosts: FakeHosts, caplog: pytest.LogCaptureFixture
+) -> None:
+    run_virtual(meet_twin(later_s, advice))
+    assert caplog.text.count("key is in use on another machine") == 1
+
+
+def test_a_new_p2pd_keeps_the_session(hosts: FakeHosts) -> None:
+    async def main() -> None:
+        async with running_network(lambda: OPTIONS, lambda: None) as network:
+            await hosts.kill_newest()
+            assert [each.key_use for each in hosts.options] == [network.key_use] * 2
 
     run_virtual(main())

@@ -31,6 +31,7 @@ BERT = Announcement(
 
 class QuietHost:
     peer_id = A
+    is_silent = False
 
     def consult(self, discovery: object) -> None: ...
 
@@ -85,7 +86,7 @@ def test_addresses_that_a_full_disk_refused_are_kept_once_there_is_room(
     run_virtual(scenario())
 
 
-def test_a_timeout_of_the_dht_is_logged_with_its_cause(
+def test_a_timeout_of_the_dht_is_logged_once_with_its_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Silent(OneMember):
@@ -99,13 +100,13 @@ def test_a_timeout_of_the_dht_is_logged_with_its_cause(
             host, shell = cast(Host, QuietHost()), cast(NodeShell, DeafShell())
             looking = periodic.discover(host, "run", shell, storage, asyncio.Event())
             task = asyncio.create_task(looking)
-            await asyncio.sleep(1)
+            await asyncio.sleep(100)
             task.cancel()
             with suppress(asyncio.CancelledError):
                 await task
 
     run_virtual(scenario())
-    assert "discovery: no answer from the DHT in time" in caplog.messages
+    assert caplog.messages.count("discovery: no answer from the DHT in time") == 1
 
 
 def looks_in_100_s(

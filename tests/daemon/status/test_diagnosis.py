@@ -55,6 +55,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "full": {"disk_error": FULL},
     "slow_disk": {"disk_error": "the disk is too slow"},
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
+    "copied": {"has_twin": True},
     "refused": {"refusal": "ab12 refuses this node: its invite has expired"},
     "offline": {
         "isolation_reason": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
@@ -119,6 +120,7 @@ swarm full                 | training  | disk_full training            | The dis
 swarm slow_disk            | training  | disk_error training           | too slow
 swarm full dead            | error     | disk_full learner_dead        | No space left
 swarm no_p2pd              | training  | network_down training         | p2pd ended
+swarm copied               | training  | key_in_use training           | used this node's key
 swarm no_file              | training  | file_unavailable training     | Cannot get base/w
 swarm faulty               | training  | faulty training               | leave this node's work out
 swarm old_driver           | training  | training gpu_unused           | driver is too old
