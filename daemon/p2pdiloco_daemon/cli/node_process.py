@@ -4,7 +4,8 @@
                  ^           |  pause, or other threads or memory
                  +--- exec --+
 
-In standby it serves its page without torch, for as long as it is paused.
+In standby it serves its page without torch, for as long as it is paused. If the disk, the memory or
+the port then keeps the node from starting, it returns to the standby and tries again later.
 """
 
 import argparse
@@ -25,7 +26,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from p2pdiloco.errors import DirectoryInUseError, UserError, install_command
+from p2pdiloco.errors import DirectoryInUseError, P2PDilocoError, UserError, install_command
 from p2pdiloco.limits.decision import Situation
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.models.fit import Preferences
@@ -90,7 +91,10 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
     else:
         return 0
     with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
-        control = Controller(arguments.dir, state, machine, spare=not arguments.attach)
+        is_restart = arguments.handover_fd is not None
+        control = Controller(
+            arguments.dir, state, machine, spare=not arguments.attach, is_restart=is_restart
+        )
         if arguments.data and control.status.pause:  # It may end before it has read them.
             with logging_store_errors():
                 remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
@@ -281,7 +285,7 @@ def _run_node(
     run = partial(run_delivery, until=arguments.serve_until) if delivers else run_node
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
     # The exec comes before the runner closes, which would wait for downloads in threads.
-    with closing(asyncio.Runner()) as runner:
+    with closing(asyncio.Runner()) as runner, _waiting_for_obstacles(control, start_anew):
         with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
             devices = ("cpu",) if delivers else _devices(arguments)  # a look at a GPU takes memory
             options = _options(arguments, forkserver, devices)
@@ -291,6 +295,19 @@ def _run_node(
         has_finished = control.state.record.ended == "finished" and not (delivers or keeps_serving)
         if has_finished and is_undelivered(arguments.dir):
             _serve_on(arguments, inherited, control.state)
+
+
+@contextmanager
+def _waiting_for_obstacles(
+    control: Controller, start_anew: Callable[[], NoReturn]
+) -> Iterator[None]:
+    """Returns to the standby if the way into a pause, or out of it, meets an obstacle."""
+    try:
+        yield
+    except (P2PDilocoError, OSError, ExceptionGroup) as error:
+        if control.retries_after(error):
+            start_anew()
+        raise
 
 
 def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState) -> None:

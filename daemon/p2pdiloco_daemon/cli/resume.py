@@ -3,6 +3,7 @@
 import argparse
 
 from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -18,7 +19,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     target, control = send_request(arguments, "resume", {})
-    if pause := control.pause:
+    pause = control.pause
+    if pause and pause.cause in OBSTACLES:
+        print(f"The node cannot resume yet. {pause.sentence}")
+    elif pause:
         print(f"That pause is over, but a limit holds. {pause.sentence}")
         if pause.cause in ("hours", "battery"):
             print("To run now all the same, resume again.")

@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.limits.decision import Power, Situation, lapsed
+from p2pdiloco.limits.decision import Power, Situation, decide, lapsed
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
 from p2pdiloco_daemon.limits import sensors
 from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, save_usage
+from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
 from p2pdiloco_daemon.limits.requests import after_request, control_of
-from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.status.control import Control, Pause
 from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -50,12 +51,20 @@ class Controller:
     """Its coroutines need `watching`, which may be entered in one event loop after another."""
 
     def __init__(
-        self, directory: Path, state: ControlState, machine: Machine, spare: bool = True
+        self,
+        directory: Path,
+        state: ControlState,
+        machine: Machine,
+        spare: bool = True,
+        is_restart: bool = False,
     ) -> None:
-        """Without `spare`, the node takes one thread unless it is given more."""
+        """Without `spare`, the node takes one thread unless it is given more. `is_restart` says
+        that this process has taken over from an earlier one of the same node."""
         self.state = state
         self.must_stop = False
         """Whether a node that has begun has to end, to pause, to leave or to start anew."""
+        self.is_signalled = False
+        """Whether a signal has told the node to exit."""
         self.num_workers = 1
         """The processes that compute, and share the spare cores."""
         self.on_resume: Callable[[], None] = lambda: None
@@ -71,9 +80,11 @@ class Controller:
         self._estimated_bytes: int | None = None
         self._num_overruns = 0
         self._problem: str | None = None
+        self._obstacle: Pause | None = None
         self._changed = asyncio.Condition()
         self._take_power(self._read_power())
         self.status = self._status()
+        self._waits_for_obstacles = is_restart or self.status.pause is not None
 
     @property
     def limits(self) -> Limits:
@@ -118,6 +129,17 @@ class Controller:
     def note_finished(self) -> None:
         self._keep(replace(self.state.record, ended=self.state.record.ended or "finished"))
 
+    def retries_after(self, error: Exception) -> bool:
+        """Returns whether the node is to return to its standby after this error, instead of
+        exiting. If so, `state` holds the reason for the next process. This blocks."""
+        if self.is_signalled or self.has_left:
+            return False
+        if not (self._waits_for_obstacles or self.must_stop):
+            return False
+        last = self.state.failed_start
+        self.state.failed_start = failed_start(error, self._directory, last, time.monotonic())
+        return self.state.failed_start is not None
+
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
         """Looks every second, and saves all at the end."""
@@ -146,8 +168,10 @@ class Controller:
             if self._needs_restart(after.limits) and not self.must_stop:
                 await self._save_before_restart(after)
             self._keep(after)
-            if action == "resume" and not self.status.pause:
-                self.on_resume()
+            if action == "resume":
+                self.state.failed_start = None
+                if not self.status.pause:
+                    self.on_resume()
             if self.limits.memory_bytes != before.limits.memory_bytes:
                 self.state.use_min_memory = False
             if self.limits != before.limits:
@@ -185,12 +209,23 @@ class Controller:
         record, situation = self.state.record, self._situation()
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
+        self._obstacle = await self._find_obstacle(situation)
         self.status = self._status(situation)  # a pause may have run out during the save
         if self._needs_restart(self.limits):
             self._stop("restarting with new limits on threads, memory or writes")
         if self._begun_with and (self.status.pause or self.has_left):
             self._stop("pausing" if self.status.pause else "asked to leave")
         self._changed.notify_all()
+
+    async def _find_obstacle(self, situation: Situation) -> Pause | None:
+        """Returns why a node in standby cannot start, although its limits would let it."""
+        if self._begun_with or self.has_left or not self._waits_for_obstacles:
+            return None
+        if decide(self.limits, self.state.record.standing, situation):
+            return None
+        failure = self.state.failed_start
+        pause = failure.pause_at(time.monotonic()) if failure else None
+        return pause or await asyncio.to_thread(pause_for_room, self._directory)
 
     def _stop(self, why: str) -> None:
         if not self.must_stop:
@@ -201,7 +236,7 @@ class Controller:
         return self._begun_with not in (None, _start_settings(limits))
 
     async def _save_before_restart(self, record: Record) -> None:
-        """A node that cannot write would lose its unsaved merges, and not start again."""
+        """A node that cannot write would lose its unsaved merges, and then wait for room."""
         try:
             await asyncio.to_thread(save_record, self._directory, record)
         except StoreError as error:
@@ -214,7 +249,7 @@ class Controller:
 
     def _status(self, situation: Situation | None = None) -> Control:
         control = control_of(self.state.record, situation or self._situation(), self.threads)
-        return replace(control, problem=self._problem)
+        return replace(control, pause=control.pause or self._obstacle, problem=self._problem)
 
     def _keep(self, record: Record) -> None:
         if record != self.state.record:

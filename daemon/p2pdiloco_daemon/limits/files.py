@@ -30,6 +30,7 @@ from p2pdiloco.limits.decision import PauseState
 from p2pdiloco.limits.settings import NAMES, Limits
 from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
+from p2pdiloco_daemon.limits.obstacles import FailedStart
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
 from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE, is_undelivered
 
@@ -90,6 +91,7 @@ class ControlState:
     """None while nobody cares."""
     use_min_memory: bool = False
     """Whether the learner takes its smallest fit, because a larger one broke the memory limit."""
+    failed_start: FailedStart | None = None
 
 
 def load_kept(directory: Path) -> ControlState:

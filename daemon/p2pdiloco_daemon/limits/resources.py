@@ -1,6 +1,6 @@
 """Checks that this machine has the memory and disk that `estimates` names.
 
-Each check raises UserError with both figures.
+Each check raises ShortageError, a UserError, with both figures.
 """
 
 import asyncio
@@ -40,6 +40,7 @@ from p2pdiloco_daemon.limits.estimates import (
     scorer_bytes,
     scratch_bytes,
 )
+from p2pdiloco_daemon.limits.obstacles import Obstacle, ShortageError
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
 from p2pdiloco_daemon.storage.files import disk_access
@@ -137,11 +138,13 @@ def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
     _require_disk(spec, directory)
 
 
-def _require(what: str, needed: int, free: int, advice: str = "") -> str:
+def _require(
+    what: str, needed: int, free: int, advice: str = "", obstacle: Obstacle = "free_memory"
+) -> str:
     """Returns the figures in words."""
     figures = f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"
     if needed > free:
-        raise UserError(f"{figures}; {advice}" if advice else figures)
+        raise ShortageError(f"{figures}; {advice}" if advice else figures, obstacle)
     return figures
 
 
@@ -169,7 +172,7 @@ def _require_disk(spec: RunSpec, directory: Path) -> str | None:
         lacking = sum(f.num_bytes for f in first_files(spec) if not (root / f.name).exists())
         free = free_disk_bytes(directory)
     advice = f"{advice_for_space()} or choose another --dir"
-    return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice)
+    return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice, "disk")
 
 
 def _devices(options: NodeOptions) -> tuple[str, ...]:

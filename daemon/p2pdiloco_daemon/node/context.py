@@ -164,6 +164,7 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
             yield stop
         finally:
             relaying.cancel()
+            control.is_signalled = signalled.is_set()
 
 
 def _host_options(

@@ -9,8 +9,10 @@ from enum import Enum, auto
 
 from aiohttp import web
 
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.learner.listener import ScriptListener, listening_for_scripts
 from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 from p2pdiloco_daemon.node.delivery_lease import lease_ended
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.status import StatusBuilder
@@ -101,8 +103,7 @@ class Standby:
                 await stack.enter_async_context(serving_page(page, self.inherited.page))
                 if self.attaches:
                     scripts = ScriptListener(lambda: read().sentence, self.inherited.page_url)
-                    directory = self.node_dir.directory
-                    await stack.enter_async_context(listening_for_scripts(directory, scripts))
+                    await self._listen_for_scripts(stack, scripts)
                 await first_of(
                     signalled.wait(),
                     expire(),
@@ -114,10 +115,18 @@ class Standby:
             return Next.EXEC if control.must_stop else Next.RUN
         return None
 
+    async def _listen_for_scripts(self, stack: AsyncExitStack, scripts: ScriptListener) -> None:
+        """A full disk may refuse the socket. A paused node does without it until it starts."""
+        try:
+            await stack.enter_async_context(listening_for_scripts(self.node_dir.directory, scripts))
+        except (UserError, OSError) as error:
+            logger.warning("no script can attach until the node has started: %s", error)
+
     async def _import_after_pause(self, importing: MainThreadImport) -> None:
         control = self.control
         while pause := control.status.pause:
-            logger.info("%s", pause.sentence, extra=ESSENTIAL)
+            level = logging.WARNING if pause.cause in OBSTACLES else logging.INFO
+            logger.log(level, "%s", pause.sentence, extra=ESSENTIAL)
             await control.until(lambda: control.status.pause != pause)
             if control.has_left:
                 return

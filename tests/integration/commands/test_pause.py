@@ -1,6 +1,7 @@
 """pause, resume, limit and leave against real nodes of one swarm."""
 
 import signal
+import socket
 import sys
 import time
 import urllib.error
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 from releases import ALL
 
-from benchmarks.harness.daemons import LEAVE_S, NodeProcess, wait_until
+from benchmarks.harness.daemons import LEAVE_S, NodeProcess, free_port, wait_until
 from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec.files import RunFiles
@@ -115,6 +116,26 @@ def test_limits_that_replace_both_p2pd_and_the_node_are_taken_at_once(start: Sta
     learner = node.learner()
     assert command(node, "limit", "--upload", "50mbit", "--threads", "2") == 0
     wait_until("another learner", lambda: node.learner() not in (None, learner))
+    assert "Traceback" not in node.words()
+
+
+@pytest.mark.exhaustive
+def test_a_node_that_cannot_start_after_a_pause_waits_until_it_can(start: Start) -> None:
+    port = free_port()
+    node = start("--listen", f"127.0.0.1:{port}")
+    contributes(node)
+    assert command(node, "pause") == 0
+    at_rest(node, "asked")
+
+    in_the_way = node.directory / "node.json.tmp"
+    in_the_way.mkdir()
+    with socket.create_server(("127.0.0.1", port)):
+        assert command(node, "resume") == 0
+        node.until("a wait for the port", lambda s: f"again: port {port}" in s["sentence"])
+    assert command(node, "resume") == 0
+    node.until("a wait for the disk", lambda s: "again: Cannot use" in s["sentence"])
+    in_the_way.rmdir()
+    contributes(node)
     assert "Traceback" not in node.words()
 
 

@@ -1,0 +1,122 @@
+"""Finds what keeps a node from starting again after a pause, if that may pass by itself.
+
+A pause gives up the node's memory and its port, and the next start must write to the disk. A first
+start that lacks one of them is refused. After a pause nobody may be watching, so the node waits.
+"""
+
+import errno
+import os
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal, get_args
+
+from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
+from p2pdiloco_daemon.status.control import Pause
+from p2pdiloco_daemon.system.disk_space import advice_for_space
+
+Obstacle = Literal["disk", "free_memory", "port"]
+OBSTACLES = get_args(Obstacle)
+"""These are causes of a pause in the status, beside those of the limits."""
+
+PROBE_BYTES = 1 << 20
+"""This is room for the small files of a start. A running node survives any later failed write."""
+RETRY_S_MIN = 15.0
+RETRY_S_MAX = 600.0
+"""The wait doubles between these bounds, because each start spends seconds on importing torch."""
+
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+
+
+class ShortageError(UserError):
+    """This machine has less free memory or disk space than the run needs."""
+
+    def __init__(self, message: str, obstacle: Obstacle) -> None:
+        super().__init__(message)
+        self.obstacle = obstacle
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailedStart:
+    """The last start that met an obstacle."""
+
+    obstacle: Obstacle
+    reason: str
+    wait_s: float
+    retry_at: float
+    """This is a time of the monotonic clock, which continues through an exec."""
+
+    def pause_at(self, now: float) -> Pause | None:
+        """Returns the pause that lasts until the next try."""
+        if now >= self.retry_at:
+            return None
+        sentence = (
+            f"Paused, because the node could not start again: {self.reason}. "
+            "It keeps trying, and `p2pdiloco resume` tries at once."
+        )
+        return Pause(cause=self.obstacle, until=None, sentence=sentence)
+
+
+def pause_for_room(directory: Path) -> Pause | None:
+    """Returns a pause if the directory's disk is full. This blocks.
+
+    It tries a write, because the figure of free space ignores quotas and a lack of inodes.
+    """
+    try:
+        with tempfile.TemporaryFile(dir=directory) as probe:
+            probe.write(os.urandom(PROBE_BYTES))  # A file system may compress zeros away.
+    except OSError as error:
+        if error.errno in _NO_ROOM:
+            sentence = (
+                f"Paused: the disk of {_printable(str(directory))} is full. "
+                f"The node starts again by itself when you {advice_for_space()}."
+            )
+            return Pause(cause="disk", until=None, sentence=sentence)
+    return None
+
+
+def failed_start(
+    error: Exception, directory: Path, last: FailedStart | None, now: float
+) -> FailedStart | None:
+    """Returns when to try again, or None if waiting cannot mend the error. This blocks."""
+    if isinstance(error, ExceptionGroup) and error.split((P2PDilocoError, OSError))[1]:
+        return None  # A bug must end the node with its traceback.
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    obstacle = _obstacle_of(error, directory)
+    if obstacle is None:
+        return None
+    wait_s = RETRY_S_MIN
+    if last and now < last.retry_at + RETRY_S_MAX:
+        wait_s = min(2 * last.wait_s, RETRY_S_MAX)
+    reason = _printable(one_line(error)).rstrip(".")
+    return FailedStart(obstacle=obstacle, reason=reason, wait_s=wait_s, retry_at=now + wait_s)
+
+
+def _obstacle_of(error: Exception, directory: Path) -> Obstacle | None:
+    for cause in _with_causes(error):
+        match cause:
+            case ShortageError():
+                return cause.obstacle
+            case StoreError():
+                return "disk"
+            case OSError() if cause.errno in _NO_ROOM:
+                return "disk"
+            case OSError(errno=errno.EADDRINUSE):
+                return "port"
+    # The error of a child process has lost its type, so the disk itself is asked.
+    return "disk" if pause_for_room(directory) else None
+
+
+def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
+    seen = []
+    while error is not None and error not in seen:
+        yield error
+        seen.append(error)
+        error = error.__cause__
+
+
+def _printable(text: str) -> str:
+    """Escapes the bytes of a path that are not UTF-8, which JSON could not carry."""
+    return text.encode(errors="backslashreplace").decode()
