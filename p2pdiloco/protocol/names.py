@@ -6,12 +6,16 @@ so a name is always shown beside its node's own short id. A node without a name 
 
 import re
 import unicodedata
+from collections.abc import Mapping
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import UserError
 
 NAME_LENGTH_MAX = 32
 """The longest name, which fits a table in a terminal and on a phone."""
+
+DEFAULT_INVITE = "default"
+"""The name of the invite that `bootstrap` prints, which is for nobody in particular."""
 
 PUNCTUATION = " -_.'\u2019#+&@"
 """The signs allowed in a name. Brackets and commas are not, since they set a name apart."""
@@ -21,6 +25,9 @@ MARKS_IN_A_ROW_MAX = 3
 
 _BLANK_LETTERS = "\u115f\u1160\u3164\uffa0\u034f\u17b4\u17b5"
 """Characters that Unicode counts as letters or marks, although they show nothing."""
+
+_BARE_ID = re.compile(r"(?<![\w/(…])(?:12D3KooW\w{36})?(\w{8})(?![\w/])")
+"""A whole or short id that is neither part of an address nor in brackets after a name."""
 
 
 def checked_name(text: str) -> str:
@@ -45,6 +52,19 @@ def name_and_id(peer: str, name: str) -> str:
     short = short_id(peer)
     shown = shown_name(peer, name)
     return short if shown == short else f"{shown} ({short})"
+
+
+def with_names(text: str, names: Mapping[str, str]) -> str:
+    """Puts names beside the ids in a text, unless it has them. `names` has them by short id."""
+
+    def named(found: re.Match[str]) -> str:
+        short = found[1]
+        name = shown_name(short, names[short]) if short in names else short
+        if name == short or re.match(rf" \([^)]*\b{re.escape(name)}\b", text[found.end() :]):
+            return found[0]
+        return name_and_id(short, name)
+
+    return _BARE_ID.sub(named, text) if names else text
 
 
 def _normalized(text: str) -> str:

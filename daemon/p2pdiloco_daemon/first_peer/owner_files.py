@@ -19,6 +19,7 @@ from typing import BinaryIO
 from pydantic import BaseModel
 
 from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
 from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -27,8 +28,6 @@ from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_mode
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 
-DEFAULT_INVITE = "default"
-"""The name of the invite that `bootstrap` prints."""
 RELAY_INVITE = "relay"
 """The name of the one that it hands to the relays of `--relay`."""
 OWNER_INVITE = "owner"

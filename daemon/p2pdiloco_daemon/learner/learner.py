@@ -46,6 +46,7 @@ from p2pdiloco_daemon.learner.messages import (
 from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE
 from p2pdiloco_daemon.system.memory import count_oom_kills
 from p2pdiloco_daemon.system.processes.child import Child, Connection
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
@@ -97,6 +98,8 @@ class Died:
 
     reason: str
     restart_in_s: float
+    death: Death | None = field(default=None, kw_only=True, compare=False)
+    """The parts of `reason`, if a supervisor has seen the process end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,29 +361,35 @@ class Learner(Supervisor[Command, Message]):
 
     # ---------------------------------------------------------------- process lifecycle
 
-    async def _live(self) -> str:
+    async def _live(self) -> Death:
         self._system_oom_kills = await asyncio.to_thread(count_oom_kills)
         return await super()._live()
 
-    async def _cause_of_death(self, child: Child[Command]) -> str:
+    async def _cause_of_death(self, child: Child[Command]) -> Death:
         if child.process.returncode == OVERFLOW_CODE:
             if self._options.preferences.precision == "fp16":
-                return "the model overflows fp16; use --precision auto, which then does without it"
+                return Death(
+                    "the model overflows fp16; use --precision auto, which then does without it"
+                )
             self._avoids_fp16 = True
-            return "the model overflows fp16, so the learner restarts without it, which is slower"
+            return Death(
+                "the model overflows fp16, so the learner restarts without it, which is slower"
+            )
         if child.process.returncode == OUT_OF_MEMORY_CODE:
             self._num_oom_kills += 1
+            return replace(child.death(), may_lack_memory=True)
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
         if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
             self._num_oom_kills += 1
-            return f"{self.name} ended: out of memory, killed by the system with SIGKILL"
-        return child.describe_exit()
+            how = "out of memory, killed by the system with SIGKILL"
+            return Death(how, self.name, may_lack_memory=True)
+        return child.death()
 
-    def _report_crash(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, death: Death, restart_in_s: float) -> None:
         self._num_deaths += 1
         if self._hung_in:
             self._num_hangs += FAILING_HANGS if self._hung_in in STARTING else 1
-        self._on_event(Died(reason, restart_in_s))
+        self._on_event(Died(death.reason, restart_in_s, death=death))
 
     def _on_exit(self, reason: str) -> None:
         self._transfers.clear()

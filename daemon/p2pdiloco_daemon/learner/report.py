@@ -14,6 +14,7 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.command import send_event
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 logger = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class LearnerReport(view.Learner):
     """When its process last took a step, or said that it waits or evaluates."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
-    death: str | None = None
+    death: Death | None = None
     """Why it died, until a new process has taken a step or waits for rollouts."""
     save_error: str | None = None
     """Why its last save failed, until one succeeds."""
@@ -136,7 +137,7 @@ class LearnerReport(view.Learner):
                 self.is_script, self.saving = True, False
             case learners.Died():
                 self.state, self.last_error = view.LearnerState.RESTARTING, event.reason
-                self.death = event.reason
+                self.death = event.death or Death(event.reason)
                 self.restarts += 1
                 self.saving = False
             case messages.Saving() | messages.CheckpointFailed():

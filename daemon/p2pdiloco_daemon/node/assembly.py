@@ -48,6 +48,7 @@ from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.log import naming_members
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.system.machine_tag import machine_tag
 
@@ -171,7 +172,8 @@ async def open_node(
             shell.credential_of = peer.gate.credential_of
         node = OpenNode(peer, spec, shell, tasks)
         node.reporter.processed_per_target = factor
-        yield node
+        with naming_members(node.reporter.with_names):
+            yield node
 
 
 def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:

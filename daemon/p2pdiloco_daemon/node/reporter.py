@@ -11,6 +11,7 @@ from p2pdiloco.planning.gain import GainWarning
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.names import DEFAULT_INVITE, name_and_id, with_names
 from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
@@ -26,6 +27,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.system.disk_space import quotes_full_disk
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 
@@ -78,6 +80,8 @@ class Reporter:
         """Counts merges in place of tokens."""
         self._gain = GainWarning()
         self.writes = DayOfWrites()
+        self._names: dict[str, str] = {}
+        """The members' names by short id. It is replaced whole, since other threads log too."""
 
     @property
     def steps_taken(self) -> int:
@@ -93,7 +97,20 @@ class Reporter:
             self.measure()
             await asyncio.sleep(MEASURE_EVERY_S)
 
+    def with_names(self, text: str) -> str:
+        """Puts the members' names beside their ids in a message."""
+        return with_names(text, self._names)
+
+    def _name_of(self, member: Member) -> str:
+        """A member without a name goes by that of its invite, if this peer knows that."""
+        if member.name != short_id(member.peer) or self.owner_view is None:
+            return member.name
+        invite = self.owner_view.invite_name_of(member.peer)
+        return invite if invite and invite != DEFAULT_INVITE else member.name
+
     def measure(self) -> None:
+        members = self.node.state.membership.members.values()
+        self._names = {short_id(member.peer): self._name_of(member) for member in members}
         registers, now = self.node.state.registers, self.now()
         is_current = all(
             r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
@@ -188,7 +205,7 @@ class Reporter:
                 unsaved_merges=self.storage.log.num_unsaved,
             ),
             events=[
-                view.Event(seconds_ago=self.now() - at, text=text)
+                view.Event(seconds_ago=self.now() - at, text=self.with_names(text))
                 for at, text in reversed(self.shell.notes)
             ],
         )
@@ -202,6 +219,8 @@ class Reporter:
         num_alive = sum(m.alive(state.now) for m in others)
         num_ready = len(state.membership.ready(state.now))
         rollouts = self.owner_view.rollouts() if self.owner_view else None
+        disk_error = self.storage.disk.error or (learner.save_error if learner else None)
+        heard = [m for m in members if m.alive(state.now) and m.heartbeat]
         facts = replace(
             facts,
             is_stopping=self.stopping,
@@ -220,8 +239,12 @@ class Reporter:
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
             rollouts_death=self.rollouts.death if self.rollouts else None,
-            disk_error=self.storage.disk.error or (learner.save_error if learner else None),
-            hears_anybody=any(m.alive(state.now) and m.heartbeat for m in members),
+            disk_error=disk_error,
+            is_disk_full=quotes_full_disk(disk_error),
+            refusal=facts.refusal and self.with_names(facts.refusal),
+            hears_anybody=bool(heard),
+            hears_first_peer=any(map(self._observes, heard)),
+            silent_names=[name_and_id(m.peer, m.name) for m in others if not m.alive(state.now)],
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
             num_silent=len(others) - num_alive,

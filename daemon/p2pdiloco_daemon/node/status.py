@@ -183,6 +183,7 @@ class StatusBuilder:
             no_spec=self.no_spec,
             stage=provision.stage,
             file_problem=provision.files.problem,
+            file_lacks_room=provision.lacks_room,
             is_receiving=provision.is_receiving,
             network_problem=network.problem if network else None,
             has_twin=bool(network and network.has_twin),

@@ -46,6 +46,8 @@ class Refusal:
     retry_after_s: float = 0.0
     is_final: bool = False
     """Whether another attempt would end the same way."""
+    disk_errno: int | None = None
+    """It is set if the cause is not the hub, but a full disk."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,6 @@ from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.provision.child_calls import DOWNLOAD, ByteCount, DownloadRequest, Refusal
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
-from p2pdiloco_daemon.status.diagnosis import is_disk_full
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 
 HUB_ANSWER_S = 8.0
@@ -108,12 +107,14 @@ class HubFetcher:
             with self._report.working(f"Downloading {name_of(file)}", is_transfer=True) as progress:
                 progress(offset, file.num_bytes)
                 target, on_bytes = self._store.partial(file), partial(self._on_bytes, progress)
-                return await download(self._hub, file, target, self._throttle, on_bytes)
+                refusal = await download(self._hub, file, target, self._throttle, on_bytes)
         except (UserError, ChildFailed) as error:
-            if is_disk_full(str(error)):
-                needs = f"it takes {decimal(file.num_bytes)}"
-                raise StoreError(f"Cannot store {file.name}: {error}; {needs}.") from error
             return Refusal(str(error))
+        if refusal and refusal.disk_errno:
+            cause = OSError(refusal.disk_errno, refusal.reason)
+            needs = f"it takes {decimal(file.num_bytes)}"
+            raise StoreError(f"Cannot store {file.name}: {refusal.reason}; {needs}.") from cause
+        return refusal
 
     def _on_bytes(self, progress: Progress, done_bytes: int, total_bytes: int | None) -> None:
         self._has_answered = True

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.provision.child_calls import (
     Refusal,
     batched_progress,
 )
+from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.processes.call import serve
 
 
@@ -66,6 +67,8 @@ def _work(request: DownloadRequest, report: Callable[[ByteCount], None]) -> Refu
             url = hf_hub_url(request.hub.repository, request.name, revision=request.hub.revision)
             return download(url, request.partial, request.num_bytes, progress)
         except Exception as error:  # whichever HTTP library the hub client uses
+            if isinstance(error, OSError) and is_disk_full(error):
+                return Refusal(str(error), disk_errno=error.errno)
             raise NetworkError(str(error) or type(error).__name__) from error
 
 

@@ -131,7 +131,7 @@ class Provisioner:
             try:
                 await step()
             except (Unavailable, StoreError) as error:
-                self._report.set_problem(f"{error} This node keeps trying.")
+                self._report.set_problem(f"{error} This node keeps trying.", error)
             else:
                 self._report.set_problem(None)
                 return

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause
+from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter, showing
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
@@ -19,6 +20,8 @@ class ProvisionReport:
 
     def __init__(self) -> None:
         self.files = view.Files()
+        self.lacks_room = False
+        """Whether a full disk is the cause of the problem in `files`."""
         self.stage: tuple[Cause, str] | None = None
         """The current stage of getting the files of the first step."""
         self._meters: dict[Meter, bool] = {}
@@ -50,9 +53,10 @@ class ProvisionReport:
     def progress(self) -> list[view.Progress]:
         return [view.snapshot(view.Progress, meter, words=str(meter)) for meter in self._meters]
 
-    def set_problem(self, problem: str | None) -> None:
+    def set_problem(self, problem: str | None, cause: Exception | None = None) -> None:
+        self.lacks_room = is_disk_full(cause)
         if problem and problem != self.files.problem:
-            logger.warning("%s", problem)
+            logger.warning("%s", problem, extra={REPORTED_CAUSE: Cause.FILE_UNAVAILABLE})
         self.files = replace(self.files, problem=problem)
 
     def set_data_source(self, source: str) -> None:

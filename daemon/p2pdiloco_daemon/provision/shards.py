@@ -74,7 +74,8 @@ class ShardKeeper:
         num_held, num_total = len(self._held()), len(self._shards)
         self._report.set_shards(num_held, num_total)
         meanwhile = f"the learner repeats the shards that it holds ({num_held} of {num_total})"
-        self._report.set_problem(f"{failure} Until it arrives, {meanwhile}." if failure else None)
+        problem = f"{failure} Until it arrives, {meanwhile}." if failure else None
+        self._report.set_problem(problem, failure)
         return failure is None
 
     async def _fetch(self, shards: Sequence[RunFile], num_wanted: int) -> Unavailable | None:

@@ -5,14 +5,13 @@ node says of itself, and the first that has a state gives the state. docs/refere
 them.
 """
 
-import errno
 import math
-import os
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from p2pdiloco.planning.gain import GainEstimate, remedies
+from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.libp2p.reach import RELAYED_ADVICE
 from p2pdiloco_daemon.status.control import Pause
@@ -21,6 +20,7 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.states import NodeState
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
+from p2pdiloco_daemon.system.processes.death import Death
 
 REASON_CHARACTERS_MAX = 400
 """Of a child's stderr tail; `last_error` in the status has all of them."""
@@ -28,7 +28,6 @@ REASON_CHARACTERS_MAX = 400
 UNLEARNT_STEPS = 5
 """After so many RL steps in a row without a gradient, the owner is told."""
 
-_DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 _SCRIPT_HANGS = "If it hangs, restart it yourself: the node never ends a script."
 _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
 
@@ -49,6 +48,7 @@ class Facts:
     stage: tuple[Cause, str] | None = None
     """The current stage of getting the files of the first step."""
     file_problem: str | None = None
+    file_lacks_room: bool = False
     is_receiving: bool = False
 
     is_settled: bool = False
@@ -68,15 +68,16 @@ class Facts:
     """The version that the owner has ordered, until this node holds it."""
     jump: LossJump | None = None
 
-    learner_death: str | None = None
+    learner_death: Death | None = None
     """Why it died, until its successor works."""
     learner_still_s: float | None = None
     """It has taken no step for longer than this."""
     is_learner_starting: bool = False
     is_script: bool = False
     why_detached: str | None = None
-    rollouts_death: str | None = None
+    rollouts_death: Death | None = None
     disk_error: str | None = None
+    is_disk_full: bool = False
     idle_gpus: Sequence[str] = ()
     """Why it trains on the CPU although a GPU is there."""
 
@@ -98,10 +99,13 @@ class Facts:
     stops_in_s: float | None = None
     """When a member that has lost all others stops training; 0 once it has."""
     hears_anybody: bool = False
+    hears_first_peer: bool = False
+    """These two go by heartbeats, because a connection outlasts the peer at its end."""
     num_ready: int = 0
     num_unready: int = 0
     num_silent: int = 0
     """These three count the other nodes that train, and have not left."""
+    silent_names: Sequence[str] = ()
 
     is_step_overdue: bool = False
     """Whether an RL step takes much longer than those before it."""
@@ -146,11 +150,6 @@ def advice_on_twin(*, is_member: bool) -> str:
         "This node started first and continues. The other one stops, and prints the command that "
         "gives it a key of its own."
     )
-
-
-def is_disk_full(error: str | None) -> bool:
-    """Errors come as text from other processes and libraries, which all quote the system's."""
-    return any(words in (error or "") for words in _DISK_FULL)
 
 
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
@@ -208,13 +207,13 @@ def _gpu_unused(facts: Facts) -> Finding | None:
 
 
 def _disk(facts: Facts) -> Finding | None:
-    errors = (facts.disk_error, facts.file_problem)
     meanwhile = "The node continues in memory, and" if facts.condition else "The node"
-    if error := next(filter(is_disk_full, errors), None):
+    if facts.is_disk_full or facts.file_lacks_room:
+        error = facts.disk_error if facts.is_disk_full else facts.file_problem
         return Finding.of(
             Cause.DISK_FULL,
             "The disk is full.",
-            _as_sentence(error),
+            _as_sentence(error or ""),
             f"Free some space on the disk of {facts.directory}. "
             f"{meanwhile} writes again by itself as soon as there is room.",
         )
@@ -312,7 +311,7 @@ def _unavailable(facts: Facts) -> Finding | None:
     if facts.no_spec:
         detail = _as_sentence(facts.isolation_reason or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
-    if facts.file_problem and not is_disk_full(facts.file_problem):
+    if facts.file_problem and not facts.file_lacks_room:
         return Finding.of(Cause.FILE_UNAVAILABLE, "Waiting for a file.", facts.file_problem)
     is_cut_off = not (facts.hears_anybody or facts.is_receiving)
     if facts.condition is Condition.FETCHING and is_cut_off and facts.isolation_reason:
@@ -345,7 +344,7 @@ def _work_refused(facts: Facts) -> Finding | None:
         return None
     return Finding.of(
         Cause.WORK_REFUSED,
-        "This node does not follow what a member has trained alone.",
+        "This node rejected updates that one member trained alone.",
         _as_sentence(facts.why_work_is_refused),
         "It keeps the model from before. That member may have overfitted, or be faulty. "
         "To have its model all the same, run `p2pdiloco export` on its machine.",
@@ -463,7 +462,11 @@ def _isolated(facts: Facts) -> Finding | None:
 def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
     """Returns the cause, as far as the node knows it, and what to do."""
     if (reason := facts.isolation_reason) is None:
-        return "", "The bootstrap peer answers, so the others have probably gone offline."
+        names = facts.silent_names
+        silence = f"Nothing arrives from {name_list(names)}." if names else ""
+        if facts.hears_first_peer:
+            return silence, "The bootstrap peer answers, so ask whether the others are online."
+        return silence, "The others may be offline, or this machine's network may have failed."
     if not facts.has_network:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
     return (
@@ -482,7 +485,8 @@ def _training(facts: Facts) -> Finding:
     if facts.num_unready:
         are = "is" if facts.num_unready == 1 else "are"
         why = f"{plural(facts.num_unready, 'other node')} {are} here, but not ready to merge."
-    return Finding.of(Cause.ALONE, locally, why, "Nothing is wrong with this machine's connection.")
+    advice = "Nothing is wrong with this machine's connection." if facts.hears_anybody else ""
+    return Finding.of(Cause.ALONE, locally, why, advice)
 
 
 # ---------------------------------------------------------------- problems of the whole run
@@ -572,19 +576,15 @@ def _should_train(facts: Facts) -> bool:
     return facts.condition in (Condition.FETCHING, Condition.TRAINING, Condition.ISOLATED)
 
 
-def _error_summary(reason: str) -> str:
-    """Shortens a child's error text. Of a traceback, only the exception is kept."""
-    how, _, stderr = re.sub(r"the \w+ \w+ ended: ", "", reason, count=1).partition("; ")
-    exceptions = [*re.finditer(r"(?:^|; )([\w.]*(?:Error|Exception)\b.*?)(?=; |$)", stderr)]
-    said = stderr[exceptions[-1].start(1) :] if exceptions else stderr
-    words = f"{said.rstrip('.')} ({how})" if said else _as_sentence(how)
+def _error_summary(death: Death) -> str:
+    words = death.summary
     if len(words) > REASON_CHARACTERS_MAX:
         return f"{words[:REASON_CHARACTERS_MAX]}…"
     return f"{words.rstrip('.')}."
 
 
-def _advice_on_death(reason: str) -> str:
-    if "out of memory" in reason.lower():  # in a child's stderr, words are all there is
+def _advice_on_death(death: Death) -> str:
+    if death.may_lack_memory:
         return "If this keeps happening, close other programs or give the node more memory."
     return "The cause is on this machine. The node tries again by itself, so mending it is enough."
 

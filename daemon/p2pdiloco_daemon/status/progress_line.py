@@ -3,12 +3,14 @@
 import asyncio
 import json
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause, Finding
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.view import Member, NodeState, Status
@@ -28,37 +30,58 @@ PROBLEM_LOOKS = 5
 REPEAT_LOOKS = 300
 """One that comes back within so many looks counts as the same."""
 
+WARNINGS_KEPT = 8
+"""A problem's detail is left out if one of this many last warnings has given it."""
+
 NAMES_MAX = 6
 """The names of more members would not fit a line. The status page lists all."""
 
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 
-_LOGGED_AT_SOURCE = (Cause.KEY_IN_USE, Cause.FILE_UNAVAILABLE)
-"""The part that finds one of these problems logs all that the page says of it."""
-_DETAIL_LOGGED_AT_SOURCE = (Cause.DISK_FULL, Cause.REFUSED, Cause.ROLLOUTS_DEAD)
-
 logger = logging.getLogger(__name__)
 
 
-class ProblemLog:
-    """Logs each problem of the page once, as a warning, which also reaches a supervisor."""
+class ProblemLog(logging.Handler):
+    """Logs each problem of the page once, as a warning, which also reaches a supervisor.
+
+    It hears the other warnings, so that it does not repeat the part that has found the problem.
+    """
 
     def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
         self._num_looks = 0
         self._ages: dict[Cause, int] = {}
         self._known_until: dict[Cause, int] = {}
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        logging.getLogger().addHandler(self)
+        try:
+            yield
+        finally:
+            logging.getLogger().removeHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        cause = getattr(record, REPORTED_CAUSE, None)
+        if cause:
+            self._known_until[cause] = self._num_looks + REPEAT_LOOKS
+        elif record.name != logger.name:
+            with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
+                self._warnings.append(record.getMessage().lower())
+
+    def _new_detail(self, finding: Finding) -> str:
+        words = finding.detail.lower().rstrip(".")
+        return "" if any(words in each for each in tuple(self._warnings)) else finding.detail
 
     def look(self, status: Status) -> None:
         self._num_looks += 1
         self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
         for each in status.findings:
-            if each.cause in _LOGGED_AT_SOURCE:
-                continue
             needs_user = each.cause.is_problem or each.cause is Cause.SCRIPT_RESTS
             if needs_user and self._ages[each.cause] >= PROBLEM_LOOKS:
                 if self._num_looks > self._known_until.get(each.cause, 0):
-                    detail = "" if each.cause in _DETAIL_LOGGED_AT_SOURCE else each.detail
-                    words = filter(None, (each.headline, detail, each.advice))
+                    words = filter(None, (each.headline, self._new_detail(each), each.advice))
                     logger.warning("%s", printable(" ".join(words)))
                 self._known_until[each.cause] = self._num_looks + REPEAT_LOOKS
 
@@ -70,7 +93,7 @@ async def show_progress(
     of a node that trains beside a bootstrap peer."""
     now, problems = asyncio.get_running_loop().time, ProblemLog()
     logged, logged_at, logged_activity = "", now(), None
-    with live_line() as show:
+    with live_line() as show, problems.listening():
         while True:
             await asyncio.sleep(POLL_S)
             problems.look(status := read_status())
@@ -90,11 +113,12 @@ async def send_losses(read_status: Callable[[], Status]) -> None:
     """Tells a supervisor the problems, and the news for its own line and page."""
     sent, problems = "", ProblemLog()
     try:
-        while True:
-            await asyncio.sleep(POLL_S)
-            problems.look(status := read_status())
-            if sent != (sent := json.dumps(_news_of(status))):
-                send_event("loss", sent)
+        with problems.listening():
+            while True:
+                await asyncio.sleep(POLL_S)
+                problems.look(status := read_status())
+                if sent != (sent := json.dumps(_news_of(status))):
+                    send_event("loss", sent)
     finally:  # a paused node sends nothing
         send_event("loss", json.dumps(NodeNews()))
 

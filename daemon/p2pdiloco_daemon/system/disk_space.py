@@ -1,9 +1,13 @@
 """Reads the free space of a disk. Blocks."""
 
+import errno
+import os
 import shutil
 from pathlib import Path
 
 from p2pdiloco_daemon.system import wsl
+
+_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 def free_disk_bytes(path: Path) -> int:
@@ -21,3 +25,15 @@ def free_disk_bytes(path: Path) -> int:
 
 def advice_for_space() -> str:
     return "free some space" + (" on the Windows drive that holds WSL" if wsl.is_wsl() else "")
+
+
+def is_disk_full(error: BaseException | None) -> bool:
+    """Whether the error, or one that has caused it, is the system's for a full disk."""
+    if error is None:
+        return False
+    return (isinstance(error, OSError) and error.errno in _FULL) or is_disk_full(error.__cause__)
+
+
+def quotes_full_disk(text: str | None) -> bool:
+    """Like `is_disk_full`, for an error of which only the text is left, as of safetensors."""
+    return any(os.strerror(number) in (text or "") for number in _FULL)

@@ -4,6 +4,8 @@ import logging
 import re
 import sys
 from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -84,6 +86,26 @@ def configure_logging() -> None:
     logging.getLogger("aiohttp.server").addFilter(drop_malformed_requests)
     for name in OURS:
         logging.getLogger(name).setLevel(logging.INFO)
+
+
+@contextmanager
+def naming_members(with_names: Callable[[str], str]) -> Iterator[None]:
+    """Passes each logged message through `with_names`, since most parts know peers only by id."""
+
+    def add_names(record: logging.LogRecord) -> bool:
+        with suppress(TypeError, ValueError):  # The handler reports a bad format.
+            record.msg = with_names(record.getMessage())
+            record.args = ()
+        return True
+
+    handlers = tuple(logging.getLogger().handlers)
+    for handler in handlers:
+        handler.addFilter(add_names)
+    try:
+        yield
+    finally:
+        for handler in handlers:
+            handler.removeFilter(add_names)
 
 
 def drop_malformed_requests(record: logging.LogRecord) -> bool:

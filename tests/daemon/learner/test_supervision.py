@@ -46,6 +46,6 @@ def test_after_an_overflow_the_next_learner_avoids_fp16_unless_the_member_insist
 ) -> None:
     learner = learner_with(preferences=Preferences(precision=wanted))
     child = SimpleNamespace(process=SimpleNamespace(returncode=OVERFLOW_CODE))
-    reason = asyncio.run(learner._cause_of_death(child))
+    reason = asyncio.run(learner._cause_of_death(child)).reason
     assert learner._start_command().avoids_fp16 == (wanted != "fp16")
     assert ("--precision auto" in reason) == (wanted == "fp16")

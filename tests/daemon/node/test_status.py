@@ -38,6 +38,7 @@ class FakeNetwork:
     problem: str | None = None
     restarts = 0
     last_error: str | None = None
+    has_twin = False
 
     def __init__(self, isolation_reason: Callable[[], str | None]) -> None:
         self.isolation_reason = isolation_reason
@@ -486,6 +487,7 @@ def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> Non
         state = swarm.nodes[A].node.state
         state.membership.members[swarm.peer(B)].alive_until = 0.0
         assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ISOLATED
+        assert swarm.peer(B)[-8:] in report_of(swarm.nodes[A]).status().findings[0].detail
         state.membership.members[swarm.peer(B)].left = True
         assert report_of(swarm.nodes[A]).status().findings[0].cause is Cause.ALONE
 

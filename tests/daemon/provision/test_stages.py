@@ -30,7 +30,10 @@ def test_a_full_disk_under_a_download_is_not_blamed_on_the_hub(
 
     def make_room() -> None:
         report = swarm.report
-        told.extend(diagnose(Facts(stage=report.stage, file_problem=report.files.problem)).findings)
+        facts = Facts(
+            stage=report.stage, file_problem=report.files.problem, file_lacks_room=report.lacks_room
+        )
+        told.extend(diagnose(facts).findings)
         partial.unlink()
 
     async def weights(_request: web.Request) -> web.Response:

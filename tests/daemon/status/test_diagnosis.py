@@ -15,10 +15,17 @@ from p2pdiloco_daemon.status.diagnosis import REASON_CHARACTERS_MAX, Facts, diag
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
+from p2pdiloco_daemon.system.processes.death import Death
 
-NO_FILE = (
-    'the learner process ended: exit code 1; File "text.py", line 9, in read; open(path); ^^^^; '
-    "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt'"
+NO_FILE = Death(
+    "exit code 1",
+    "the learner process",
+    (
+        'File "text.py", line 9, in read',
+        "open(path)",
+        "^^^^",
+        "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt'",
+    ),
 )
 FULL = "Cannot use /node/3.state: No space left on device. What was there before is kept."
 SHORT = GainEstimate(period_s=10, num_merges=12, num_values=10**7, uplink=625e3, fastest_share=0.25)
@@ -42,17 +49,17 @@ PHASES: dict[str, dict[str, Any]] = {
 EVENTS: dict[str, dict[str, Any]] = {
     "no_spec": {"no_spec": "ab12 does not answer"},
     "no_file": {"file_problem": "Cannot get base/w: no reachable peer has it."},
-    "no_room_for_file": {"file_problem": FULL},
+    "no_room_for_file": {"file_problem": FULL, "file_lacks_room": True},
     "receiving": {"is_receiving": True},
     "loading": {"is_learner_starting": True},
     "dead": {"learner_death": NO_FILE, "is_learner_starting": True},
-    "killed": {"learner_death": "the learner process ended: killed by SIGKILL (out of memory?)"},
+    "killed": {"learner_death": Death("killed by SIGKILL (out of memory?)", "the learner process")},
     "still": {"learner_still_s": 60.0},
     "overdue": {"is_step_overdue": True},
     "script": {"is_script": True},
     "detached": {"why_detached": "the script has ended", "is_learner_starting": True},
-    "no_worker": {"rollouts_death": "the rollout worker ended: exit code 1; no vLLM here"},
-    "full": {"disk_error": FULL},
+    "no_worker": {"rollouts_death": Death("exit code 1", "the rollout worker", ("no vLLM here",))},
+    "full": {"disk_error": FULL, "is_disk_full": True},
     "slow_disk": {"disk_error": "the disk is too slow"},
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
     "copied": {"has_twin": True},
@@ -236,7 +243,7 @@ def test_of_a_traceback_the_exception_is_told_and_last_words_are_bounded() -> No
     assert diagnose(facts_of("alone", "dead")).findings[0].detail == (
         "FileNotFoundError: [Errno 2] No such file or directory: '/data/a.txt' (exit code 1)."
     )
-    wordy = replace(facts_of("alone"), learner_death="it ended; " + "x" * 5000)
+    wordy = replace(facts_of("alone"), learner_death=Death("it ended", last_lines=("x" * 5000,)))
     assert len(diagnose(wordy).findings[0].detail) == REASON_CHARACTERS_MAX + 1
 
 
@@ -252,3 +259,22 @@ def test_a_member_that_stays_relayed_trains_on_and_is_told_what_helps() -> None:
     training, relayed = diagnose(facts).findings
     assert (training.cause, relayed.cause) == (Cause.TRAINING, Cause.RELAYED)
     assert relayed.detail == "No UDP." and "p2pdiloco relay INVITE" in relayed.advice
+
+
+@pytest.mark.parametrize("is_heard", [False, True])
+def test_only_a_heartbeat_shows_that_a_peer_answers(is_heard: bool) -> None:
+    facts = replace(facts_of("alone"), hears_anybody=is_heard, hears_first_peer=is_heard)
+    [alone] = diagnose(facts).findings
+    assert ("Nothing is wrong" in alone.advice) is is_heard
+    [isolated] = diagnose(replace(facts, num_silent=1, silent_names=["anna"])).findings
+    assert ("bootstrap peer answers" in isolated.advice) is is_heard
+    assert isolated.detail == "Nothing arrives from anna."
+
+
+def test_the_words_of_an_error_decide_nothing() -> None:
+    quoting = replace(facts_of("base"), file_problem=f"A peer says: {FULL}")
+    assert diagnose(quoting).findings[0].cause is Cause.FILE_UNAVAILABLE
+    for lacks_memory in (False, True):
+        death = Death("'out of memory.txt' is missing", may_lack_memory=lacks_memory)
+        [finding] = diagnose(replace(facts_of("swarm"), learner_death=death)).findings
+        assert ("more memory" in finding.advice) is lacks_memory

@@ -6,15 +6,23 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.status import progress_line, view, whole_run
-from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
-from p2pdiloco_daemon.status.progress_line import bar_of, line_of, send_losses, show_progress
+from p2pdiloco_daemon.status.progress_line import (
+    PROBLEM_LOOKS,
+    ProblemLog,
+    bar_of,
+    line_of,
+    send_losses,
+    show_progress,
+)
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_view import status
 
@@ -155,3 +163,18 @@ def test_each_problem_of_the_page_is_one_warning(
     logged(caplog, lambda s: troubled if s % 20 < 10 else member(), tell)
     warnings = [each.message for each in caplog.records if each.levelno == logging.WARNING]
     assert warnings == ["What. Why . Do this."]
+
+
+def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureFixture) -> None:
+    findings = [
+        Finding.of(Cause.KEY_IN_USE, "The key is in use."),
+        Finding.of(Cause.DISK_FULL, "The disk is full.", "Cannot use it.", "Make room."),
+    ]
+    source = logging.getLogger(__name__)
+    problems = ProblemLog()
+    with problems.listening():
+        source.warning("a twin", extra={REPORTED_CAUSE: Cause.KEY_IN_USE})
+        source.warning("cannot use it")
+        for _ in range(PROBLEM_LOOKS):
+            problems.look(Mock(findings=findings))
+    assert caplog.messages == ["a twin", "cannot use it", "The disk is full. Make room."]

@@ -448,7 +448,9 @@ def test_metrics_and_the_command_tell_of_the_pause_and_the_limits() -> None:
     assert found["pause_end_timestamp_seconds"] == 1.8e9
     assert found['limit_info{limit="upload",value="5mbit"}'] == 1
     assert (found['cause{cause="training"}'], found['cause{cause="disk_full"}']) == (1, 0)
-    told = diagnose(Facts(pause=status().control.pause, disk_error="No space left on device"))
+    told = diagnose(
+        Facts(pause=status().control.pause, disk_error="No space left on device", is_disk_full=True)
+    )
     paused = dataclasses.replace(
         status(), state=told.state, sentence=told.sentence, findings=told.findings
     )

@@ -57,7 +57,7 @@ async def main(server):
         if order != "wait\\n":
             await child.read_stderr()
             await child.process.wait()
-            print(child.describe_exit(), flush=True)
+            print(child.death().reason, flush=True)
             child.writer.close()
 
 with forkserver.running_forkserver(["child_module"]) as server:

@@ -4,7 +4,7 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.protocol.names import checked_name, name_and_id, shown_name
+from p2pdiloco.protocol.names import checked_name, name_and_id, shown_name, with_names
 
 PEER = "12D3KooWEpAAS3XUn87yjTN6JLNvb4YavvZTDoqefWnzs4dsHHEv"
 SHORT = PEER[-8:]
@@ -53,3 +53,19 @@ def test_a_node_that_claims_the_id_of_another_is_shown_with_its_own() -> None:
 
 def test_a_node_of_an_earlier_release_is_shown_by_its_short_id() -> None:
     assert name_and_id(PEER, SHORT) == SHORT
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("3fKq9xZa is banned", "anna (3fKq9xZa) is banned"),
+        (f"12D3KooW{'a' * 36}3fKq9xZa: timeout", "anna (3fKq9xZa): timeout"),
+        (f"/p2p/12D3KooW{'a' * 36}3fKq9xZa", None),
+        ("member anna (3fKq9xZa) is here", None),
+        ("member 3fKq9xZa (calls itself anna) is here", None),
+        ("a stranger, and 7bbbbbbb with an unfit name", None),
+    ],
+)
+def test_a_message_gets_each_name_once(text: str, expected: str | None) -> None:
+    names = {"3fKq9xZa": "anna", "7bbbbbbb": "\x1b[2J"}
+    assert with_names(text, names) == (expected or text)

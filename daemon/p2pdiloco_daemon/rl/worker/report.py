@@ -18,6 +18,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
 from p2pdiloco_daemon.rl.worker.worker import Asked, Died, RolloutEvent
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode, Turn
+from p2pdiloco_daemon.system.processes.death import Death
 
 RATE_OVER_S = 10.0
 INSTALLS_KEPT = 4
@@ -31,7 +32,7 @@ class RolloutReport(view.Rollouts):
         default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
     )
     """The start and end of each install of new weights, until pacing has read them."""
-    death: str | None = None
+    death: Death | None = None
     """Why the worker died, until a new one serves."""
     _totals: Counter[str] = field(default_factory=Counter)
     _before_restart: Counter[str] = field(default_factory=Counter)
@@ -62,7 +63,7 @@ class RolloutReport(view.Rollouts):
                 self._take_load(event, now)
             case Died():
                 self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
-                self.death = event.reason
+                self.death = event.death or Death(event.reason)
                 self.restarts += 1
                 self.policy_version, self.running, self.waiting = None, 0, 0
                 self._before_restart = self._totals

@@ -39,6 +39,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
 )
 from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX, TURNS_MAX, LocalWorker
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
@@ -87,6 +88,8 @@ class Died:
 
     reason: str
     restart_in_s: float
+    death: Death | None = field(default=None, kw_only=True, compare=False)
+    """The parts of `reason`, if a supervisor has seen the process end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,9 +201,9 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
             raise RolloutsBusy("the rollout worker is starting; ask again in some seconds")
         return self._child
 
-    def _report_crash(self, reason: str, restart_in_s: float) -> None:
-        logger.warning("%s; started again in %.0f s", reason, restart_in_s)
-        self._on_event(Died(reason, restart_in_s))
+    def _report_crash(self, death: Death, restart_in_s: float) -> None:
+        logger.warning("%s; started again in %.0f s", death.reason, restart_in_s)
+        self._on_event(Died(death.reason, restart_in_s, death=death))
         self._num_crashes += self._kill_reason is None  # a rest is none
         if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
             logger.warning("the rollout worker keeps failing, so it no longer tries vLLM")

@@ -18,6 +18,7 @@ import psutil
 
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
 from p2pdiloco_daemon.system.processes.stacks import DUMP_BYTES_MAX, DUMP_SIGNAL, innermost_frames
@@ -95,7 +96,7 @@ class Child(Connection[C]):
         stacks = innermost_frames(self._dump.decode(errors="replace")) or "It gave no stack."
         logger.warning("%s\n%s", headline, stacks, extra={WHOLE_WARNING: True})
 
-    def describe_exit(self) -> str:
+    def death(self) -> Death:
         """Describes how the process ended, with the last lines of its stderr."""
         code = self.process.returncode
         if code is not None and code < 0:
@@ -107,7 +108,10 @@ class Child(Connection[C]):
         else:
             how = f"exit code {code}"
         lines = self.stderr_tail.decode(errors="replace").strip().splitlines()[-5:]
-        return "; ".join([f"{self.name} ended: {how}", *map(str.strip, lines)])
+        was_killed = code == -signal.SIGKILL and not self.was_killed_here
+        # A driver that aborts the process leaves nothing but its words.
+        blames_memory = any("out of memory" in line.lower() for line in lines)
+        return Death(how, self.name, tuple(map(str.strip, lines)), was_killed or blames_memory)
 
     async def ends_within(self, timeout_s: float) -> bool:
         try:

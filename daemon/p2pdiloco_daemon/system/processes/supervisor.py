@@ -8,11 +8,13 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, Activity, Watchdog
@@ -26,9 +28,6 @@ RESTART_DELAY_MAX_S = 60.0
 
 HEALTHY_S = 60.0
 """A process that has run this long was no crash at the start: the next delay is 1 s again."""
-
-CRASH_LOOP_DEATHS = 3
-"""From so many deaths in a row on, the reason says that it is a crash loop."""
 
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
@@ -83,14 +82,12 @@ class Supervisor(ABC, Generic[C, M]):
         try:
             while not self._stopping.is_set():
                 started = loop.time()
-                reason = await self._live()
+                death = await self._live()
                 if self._stopping.is_set():
                     break
                 deaths = 1 if loop.time() - started >= HEALTHY_S else deaths + 1
                 delay_s = backoff_s(1.0, deaths, RESTART_DELAY_MAX_S)
-                if deaths >= CRASH_LOOP_DEATHS:
-                    reason = f"crash loop, {deaths} deaths in a row: {reason}"
-                self._report_crash(reason, delay_s)
+                self._report_crash(replace(death, num_in_a_row=deaths), delay_s)
                 await is_set_within(self._stopping, delay_s)
         finally:
             self._ended.set()
@@ -129,22 +126,22 @@ class Supervisor(ABC, Generic[C, M]):
         """Runs beside the process; cancelled when it ends."""
 
     @abstractmethod
-    def _report_crash(self, reason: str, restart_in_s: float) -> None:
+    def _report_crash(self, death: Death, restart_in_s: float) -> None:
         """Reports an exit that `stop` did not cause."""
 
     @abstractmethod
     def _on_exit(self, reason: str) -> None:
         """Cleans up after any exit of the process."""
 
-    async def _live(self) -> str:
+    async def _live(self) -> Death:
         """Runs the process once, and returns why it ended."""
         try:
             child = await self._started()
         except OSError as error:
-            return f"{self.name} could not be started: {error}"
-        reason = f"{self.name} was left"
+            return Death(f"{self.name} could not be started: {error}")
+        death = Death(f"{self.name} was left")
         if child is None:
-            return reason
+            return death
         self._child, self._kill_reason, self._hung_in = child, None, None
         self._watchdog.reset()
         try:
@@ -164,16 +161,17 @@ class Supervisor(ABC, Generic[C, M]):
                 await asyncio.wait((stderr,), timeout=REAP_S)
                 stderr.cancel()
             await _reap_group(child.process.pid)
-            reason = self._kill_reason or problem or await self._cause_of_death(child)
+            reason = self._kill_reason or problem
+            death = Death(reason) if reason else await self._cause_of_death(child)
         finally:
             child.kill()
             self._child = None
             child.writer.close()
-            self._on_exit(reason)
-        return reason
+            self._on_exit(death.reason)
+        return death
 
-    async def _cause_of_death(self, child: Child[C]) -> str:
-        return child.describe_exit()
+    async def _cause_of_death(self, child: Child[C]) -> Death:
+        return child.death()
 
     async def _started(self) -> Child[C] | None:
         """Returns None if `stop` came first."""

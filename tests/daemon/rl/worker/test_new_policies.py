@@ -28,6 +28,7 @@ from p2pdiloco_daemon.rl.worker.messages import (
 )
 from p2pdiloco_daemon.rl.worker.worker import REFRESH_S, Policy, RolloutOptions, Rollouts
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 
 FRAGMENTS = plan_fragments({"weight": (4,)}, 1, ())
@@ -162,7 +163,7 @@ def test_the_built_in_engine_takes_over_from_a_vllm_that_keeps_failing(
     with ThreadPoolExecutor(1) as executor:
         rollouts, backends = Rollouts(options, lambda _: None, executor, memory), []
         for _ in range(4):
-            rollouts._report_crash("it ended", 1.0)
+            rollouts._report_crash(Death("it ended"), 1.0)
             backends.append(rollouts._start_command().backend)
     assert backends == ["vllm", "vllm", "torch", "torch"]
     assert caplog.text.count("no longer tries vLLM") == 1

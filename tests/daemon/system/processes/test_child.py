@@ -31,7 +31,7 @@ def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, w
         stderr_tail=b"no such text\n",
         was_killed_here=was_killed_here,
     )
-    assert child.describe_exit().startswith(f"the learner process ended: {words}")
+    assert child.death().reason.startswith(f"the learner process ended: {words}")
 
 
 @pytest.mark.parametrize("refusal", [ProcessLookupError, PermissionError])

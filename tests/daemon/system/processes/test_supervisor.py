@@ -5,6 +5,7 @@ import asyncio
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.learner.messages import Ready, Stop
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.supervisor import HEALTHY_S, RESTART_DELAY_MAX_S, Supervisor
 
 NO_MEMORY_FD = -1
@@ -21,12 +22,12 @@ class Mortal(Supervisor[Stop, Ready]):
         self.life_s = life_s
         self.told: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
 
-    async def _live(self) -> str:
+    async def _live(self) -> Death:
         await asyncio.sleep(self.life_s)
-        return "it died"
+        return Death("it died")
 
-    def _report_crash(self, reason: str, restart_in_s: float) -> None:
-        self.told.put_nowait((reason, restart_in_s))
+    def _report_crash(self, death: Death, restart_in_s: float) -> None:
+        self.told.put_nowait((death.reason, restart_in_s))
 
     def _start_command(self) -> Stop:
         raise NotImplementedError
