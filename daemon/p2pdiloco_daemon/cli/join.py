@@ -139,6 +139,12 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
     # A released abbreviation of --name, which --no-upnp would make ambiguous.
     group.add_argument("--n", dest="name", help=argparse.SUPPRESS)
     group.add_argument(
+        "--new-key",
+        action="store_true",
+        help="replace the node's key, once, after its directory was copied from a machine that "
+        "still trains; it keeps its model and files, and needs INVITE in a run for members only",
+    )
+    group.add_argument(
         "--credit",
         action="store_true",
         help="agree that the exported model card lists that name; it may be published",

@@ -54,6 +54,7 @@ from p2pdiloco_daemon.node.delivery_lease import (
     revoke_lease,
 )
 from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, take_over
+from p2pdiloco_daemon.node.new_key import discard_key
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, is_owners, remember_last_node
@@ -209,8 +210,10 @@ def _claim_directory(
     with ExitStack() as stack:
         lock = stack.enter_context(lock_directory(directory))
         node_dir = open_directory(directory, arguments.invite)
-        identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        if arguments.new_key:
+            discard_key(directory, arguments.invite, orders)
+        identity = Identity.load_or_create(node_dir.identity_path)
         open_gate(node_dir, identity, arguments.invite, orders)
         state = load_kept(directory)
         record = _record_at_join(state.record, arguments, machine)

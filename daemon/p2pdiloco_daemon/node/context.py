@@ -23,6 +23,7 @@ from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.node.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.new_key import new_key_advice
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
 from p2pdiloco_daemon.peers.network import running_network
@@ -98,6 +99,7 @@ async def node_context(
             )
         )
         control.follow(network)
+        network.new_key_advice = await asyncio.to_thread(new_key_advice, node_dir.directory)
         yield NodeContext(
             options=options,
             control=control,
@@ -123,6 +125,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
     node_dir, exchange, status = context.node_dir, context.exchange, context.status
     if saved := node_dir.spec():
         return saved
+    told: set[str] = set()
     while True:
         peers = dict.fromkeys(first_peers(node_dir))
         if host := context.network.host:
@@ -134,7 +137,9 @@ async def find_spec(context: NodeContext) -> SignedSpec:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
                 status.no_spec = str(error)
-                logger.warning("no spec from %s: %s", short_id(peer), error)
+                if peer not in told:
+                    logger.warning("no spec from %s: %s; trying again", short_id(peer), error)
+                    told.add(peer)
             else:
                 node_dir.keep_spec(signed)
                 status.no_spec, status.spec = None, signed.spec
