@@ -17,7 +17,8 @@ MEMBERS_MAX = 16
 SPEED_MIN = 0.1
 UPLINKS_MBIT_S = (5, 10, 20, 40)
 REPORTED_GROUPS = {1: 4, 2: 3, 3: 3}
-"""The number of groups that is reported for each seed. Those of seed 0 are for tuning."""
+"""The number of groups that is reported for each seed. Those of seed 0 are for tuning. The
+forecast was fitted to those of seeds 1 to 3, so later seeds judge it."""
 
 
 def drawn_group(seed: int, index: int) -> AdapterCell:

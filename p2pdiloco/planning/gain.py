@@ -31,6 +31,9 @@ FAST_END_PERIODS = 1.5
 """These three replace their namesakes for a divided batch under the rules of 0.6."""
 CROWDING_EXPONENT = 0.42
 """There, the gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
+EVENNESS_EXPONENT = 0.15
+"""It also falls by this power of the effective members over the summed speed, which is 1 for equal
+members. A slow member's work is older when it is merged, and so adds less than its tokens."""
 GAIN_MIN = 0.1
 """The smallest gain that counts; a smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
@@ -90,7 +93,8 @@ class GainEstimate:
         members = 1 / self.fastest_share
         if self._has_fast_fit:
             crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
-            return math.pow(members, FAST_MEMBERS_EXPONENT) / crowding - 1
+            unevenness = math.pow(max(1.0, self.effective_members / members), EVENNESS_EXPONENT)
+            return math.pow(members, FAST_MEMBERS_EXPONENT) / (crowding * unevenness) - 1
         if not self.divides_batch:
             return math.pow(members, MEMBERS_EXPONENT) - 1
         few = min(members, FEW_MEMBERS)

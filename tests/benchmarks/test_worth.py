@@ -94,14 +94,8 @@ def test_the_forecast_is_close_to_what_was_measured(name, defaults, tolerance) -
     assert forecast(cell, defaults) == pytest.approx(measured, rel=tolerance)
 
 
-KNOWN_MISSES = {(3, 2): pytest.mark.xfail(reason="the forecast is 26 % too high", strict=True)}
-
-
-@pytest.mark.parametrize(
-    ("seed", "index"),
-    [pytest.param(*group, marks=KNOWN_MISSES.get(group, ())) for group in stored_groups(STORED)],
-)
-def test_the_forecast_holds_for_drawn_groups_that_it_was_not_fitted_to(seed, index) -> None:
+@pytest.mark.parametrize(("seed", "index"), stored_groups(STORED))
+def test_the_forecast_holds_for_drawn_groups(seed, index) -> None:
     for name, cell in drawn_cells(seed, index).items():
         [measured] = speed_ups(STORED, arm_name(name, "0.6"), cell)
         assert forecast(cell, "0.6") == pytest.approx(measured, rel=0.2)
