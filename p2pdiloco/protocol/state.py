@@ -104,6 +104,23 @@ class Trial:
         return self.heads.keys() | self.awaited
 
 
+@dataclass(kw_only=True)
+class LineageChange:
+    """The replacement of this node's model that is under way. `LineageChanges` keeps it."""
+
+    tokens_before: int
+    """The progress of the old model."""
+    epoch: int | None
+    """The owner's rollback that the old model obeys; None if a rollback has ruled it out."""
+    active_at: float
+    """When a missing fragment was last being fetched, or on offer."""
+    donor: PeerId | None = None
+    has_arrived: dict[int, bool] = field(default_factory=dict)
+    """For each fragment that has begun to move, whether it has reached its donor's head."""
+    is_given_up: bool = False
+    """Whether the node is returning to the old model."""
+
+
 @dataclass
 class LearnerView:
     """What the core knows of its learner and has told it, mostly by way of `learner.py`."""
@@ -210,6 +227,7 @@ class CoreState:
     learner: LearnerView = field(default_factory=LearnerView)
     standstill: Standstill = field(default_factory=Standstill)
     trial: Trial = field(default_factory=Trial)
+    change: LineageChange | None = None
     end: RunEnd = field(default_factory=RunEnd)
 
     # Kept by `verdicts.py` and the auditor.
@@ -253,7 +271,14 @@ class CoreState:
     @property
     def has_whole_model(self) -> bool:
         """Whether every fragment is here, and none is being replaced."""
-        return all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
+        is_still = all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
+        return is_still and self.change is None
+
+    def returns_to_fallback(self, fragment: int) -> bool:
+        """Whether a reload of the fragment from our disk takes the fallback, if there is one."""
+        if fragment in self.going_back:
+            return False
+        return self.change is None or self.change.is_given_up or fragment in self.trial.heads
 
     @property
     def is_agreed(self) -> bool:
@@ -397,7 +422,16 @@ class CoreState:
 
     def may_follow(self, peer: PeerId) -> bool:
         """Whether the peer's heads are worth asking for. The strategy judges what it offers."""
-        return self.cooled_down(peer) and self.end.sealed_by in (None, peer)
+        is_allowed = self.cooled_down(peer) and self.end.sealed_by in (None, peer)
+        return is_allowed and not self._would_reopen(peer)
+
+    def _would_reopen(self, peer: PeerId) -> bool:
+        """Whether the peer still trains, although we hold a sound and confirmed final model. Its
+        lineage may replace ours only once it has reached the end too."""
+        if not self.is_confirmed or any(register.distrusted for register in self.registers):
+            return False
+        member = self.membership.members.get(peer)
+        return not (member and member.heartbeat and member.heartbeat.is_ending)
 
     def may_ask(self, peer: PeerId) -> bool:
         return self.may_follow(peer) and self.unhelpful.over(peer, self.now)

@@ -8,11 +8,13 @@ import sys
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.night import run_night_trial
 from p2pdiloco.simulation.order_trials import run_default_trial, run_robust_trial
+from p2pdiloco.simulation.split_end import run_split_end_trial
 from p2pdiloco.simulation.trial import run_adaptive_trial, run_gossip_trial, run_trial
 
 TRIALS = {
     "defaults": run_default_trial,
     "night": run_night_trial,
+    "split-end": run_split_end_trial,
     "robust": run_robust_trial,
     "adaptive": run_adaptive_trial,
     "gossip": run_gossip_trial,

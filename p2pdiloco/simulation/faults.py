@@ -244,6 +244,21 @@ class Partition:
 
 
 @dataclass(frozen=True, slots=True)
+class SlowDownlink:
+    """The machine downloads so slowly that a replay takes as long as that of a large model."""
+
+    name: PeerId
+    duration_s: float
+    mbit_s: float
+
+    def begin(self, world: World) -> None:
+        world.network.downlink_caps[self.name] = self.mbit_s
+
+    def end(self, world: World) -> None:
+        world.network.downlink_caps.pop(self.name, None)
+
+
+@dataclass(frozen=True, slots=True)
 class OneWay:
     """Drops traffic from `senders` to `receivers`. The reverse direction still works."""
 

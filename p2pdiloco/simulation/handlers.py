@@ -69,7 +69,7 @@ def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
     node, disk = machine.node.state, machine.disk
     if fragment in node.going_back:
         return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
-    return disk.fallback[fragment] if disk.fallback else None
+    return disk.fallback[fragment] if disk.fallback and node.returns_to_fallback(fragment) else None
 
 
 def _on_offer(

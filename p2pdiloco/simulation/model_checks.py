@@ -44,7 +44,8 @@ class ModelChecks:
                 self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
             world.compute(machine, SCORE_S, partial(self._report, machine, self._score(machine)))
         else:
-            self.num_trials += 1
+            assert machine.node
+            self.num_trials += bool(machine.node.state.trial.fragments)
             disk.fallback = None if disk.full else [copy.copy(log) for log in disk.fragments]
             for log in disk.fallback or ():
                 log.merges, log.records = dict(log.merges), dict(log.records)

@@ -87,6 +87,8 @@ class Network:
         self.relay_is_up = True
         self.served_bytes: Counter[PeerId] = Counter()
         """Body bytes sent by each machine."""
+        self.downlink_caps: dict[PeerId, float] = {}
+        """The Mbit/s of the downlinks that a fault has slowed."""
         self._relay = _LinkQueues(RELAY_LINK)
         self._queues: dict[PeerId, _LinkQueues] = {}
         self._side: dict[PeerId, int] = {}
@@ -148,7 +150,8 @@ class Network:
             relay = self._relay
             relay.up_free = _finish_time(relay.up_free, now, num_bytes, relay.link.up_mbit_s)
             sent = max(sent, relay.up_free)
-        taken = _finish_time(sink.down_free, now, num_bytes, sink.link.down_mbit_s)
+        down_mbit_s = self.downlink_caps.get(receiver, sink.link.down_mbit_s)
+        taken = _finish_time(sink.down_free, now, num_bytes, down_mbit_s)
         sink.down_free = arrived = max(sent, taken)
         return arrived + self.round_trip_s(sender, receiver)
 

@@ -16,6 +16,7 @@ from p2pdiloco.simulation.runtime import GENESIS_DONOR, STEP_TOKENS, Swarm, Trac
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.quorum.model_check import TOO_SLOW
 
 OVERSHOOT_MAX = 1.1
 """The most tokens, counted or not, that may be in all fragments of a final model, as a multiple of
@@ -53,7 +54,11 @@ def run_night_trial(seed: int, trace: Trace | None = None) -> World:
 
 
 def new_night(
-    seed: int, steps_s: Sequence[float], run_s: float, trace: Trace | None = None
+    seed: int,
+    steps_s: Sequence[float],
+    run_s: float,
+    trace: Trace | None = None,
+    has_slow_links: bool = False,
 ) -> World:
     """Returns a world in which nothing has started, with members of these step times."""
     rng = random.Random(f"night {seed}")
@@ -70,11 +75,18 @@ def new_night(
     for machine, step_s in zip(world.machines.values(), steps_s, strict=False):
         machine.learner.step_s, machine.learner.tokens_per_step = step_s, step_tokens
     next(iter(world.machines.values())).is_owners = True
-    _watch(world)
+    _watch(world, has_slow_links)
     return world
 
 
 def end_night(world: World, limit: float, friends_serve: bool = True) -> None:
+    """Runs until the end like `await_end`, and also checks the tokens in each final model."""
+    await_end(world, limit, friends_serve)
+    for machine in world.machines.values():
+        check_overshoot(world, machine)
+
+
+def await_end(world: World, limit: float, friends_serve: bool = True) -> None:
     """Runs until the end, and checks the final models. Friends who finish without the owner keep
     serving theirs, or else switch their machines off."""
     if friends_serve:
@@ -85,8 +97,7 @@ def end_night(world: World, limit: float, friends_serve: bool = True) -> None:
     models = [m.replica if m.node else world.final_models[m.name] for m in friends]
     if first_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
         raise world.checkers.broken(GENESIS_DONOR, "no friend has its model, and it is not told")
-    for machine in world.machines.values():
-        check_overshoot(world, machine)
+    world.endings.check_claims()
 
 
 def check_overshoot(world: World, machine: Machine) -> None:
@@ -126,11 +137,16 @@ def _hurry(world: World) -> None:
         machine.learner.step_s = min(machine.learner.step_s, max(STEP_S))
 
 
-def _watch(world: World) -> None:
-    """Checks that nobody refuses work, since all are honest. Also corrects the wall clocks."""
-    world.at(world.now + WATCH_S, partial(_watch, world))
+def _watch(world: World, has_slow_links: bool) -> None:
+    """Checks that nobody refuses work, since all are honest. On slow links it may miss its time.
+
+    This also corrects the wall clocks.
+    """
+    world.at(world.now + WATCH_S, partial(_watch, world, has_slow_links))
     for machine in world.up:
-        world.checkers.hold(machine.name, world.node(machine.name).state.trial.refusal)
+        refusal = world.node(machine.name).state.trial.refusal
+        if not (has_slow_links and refusal.endswith(TOO_SLOW)):
+            world.checkers.hold(machine.name, refusal)
         if world.now % (10 * WATCH_S) == 0:
             world.read_clock(machine)
 

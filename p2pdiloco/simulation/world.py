@@ -22,6 +22,7 @@ from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers
 from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.disk import State, genesis_digest
+from p2pdiloco.simulation.endings import Endings
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Machine
 from p2pdiloco.simulation.owner import Owner, order_log
@@ -39,6 +40,7 @@ class World(DataPlane):
         super().__init__(seed, swarm, trace)
         self.training = Training(self)
         self.checkers = Checkers(self)
+        self.endings = Endings(self.checkers.hold)
         self.owner = Owner(self)
         self.final_models: dict[PeerId, list[State | None]] = {}
         """The states that each member held when it last left because it was finished."""
@@ -222,6 +224,7 @@ class World(DataPlane):
         for action in wanted:
             self._carry_out(machine, action)
         self.checkers.after(machine, event)
+        self.endings.after_event(machine)
         self._schedule_wake(machine, node)
         if node.ending.is_finished and not (machine.is_observer or machine.only_serves):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))

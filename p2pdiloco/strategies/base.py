@@ -72,7 +72,10 @@ class Strategy(ABC):
 
     @property
     def tokens_merged(self) -> int:
-        """The run's progress: the tokens that have gone into every fragment."""
+        """The run's progress: the tokens that have gone into every fragment. During a change of
+        lineage it is that of the old model."""
+        if self.state.change:
+            return self.state.change.tokens_before
         return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)
 
     def share_left(self, tokens: float) -> float:

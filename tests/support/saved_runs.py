@@ -19,6 +19,7 @@ from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
+from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.storage.store import Store
 
 END_TOKENS = 1000
@@ -67,6 +68,9 @@ class SavedRun:
         joined = {"run_id": self.signed.run_id, "owner": self.signed.owner, "bootstraps": []}
         (directory / "join.json").write_text(json.dumps(joined))
         save_record(directory, replace(NEW_RECORD, ended=ended))
+        if ended == "finished":
+            core = {"confirmed": [head.digest for head in saved_heads(directory)]}
+            (directory / "node.json").write_text(json.dumps({"core": core}))
         return directory
 
     def first_peer(

@@ -78,7 +78,7 @@ class CatchUpHandlers:
     async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
         """Returns the fallback's records and snapshots, if this node asks itself and has one."""
         node = self._shell.node.state
-        if peer != node.me or fragment in node.going_back:
+        if peer != node.me or not node.returns_to_fallback(fragment):
             return None
         return await self._storage.disk.run(self._storage.fallback.lineage, fragment)
 
@@ -100,9 +100,10 @@ class CatchUpHandlers:
         state = await self._storage.read_state(p, info.version, info.state_digest)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
-        chain = self._shell.node.state.registers[p].chain
-        before = chain.weight if chain else None
-        self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
+        async with self._storage.fallback_lock:
+            chain = self._shell.node.state.registers[p].chain
+            before = chain.weight if chain else None
+            self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
         self._shell.post(events.StateReached(p, info.version, info.state_digest, None))
 
     async def _fetch_state(

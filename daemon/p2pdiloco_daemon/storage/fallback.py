@@ -1,4 +1,4 @@
-"""Pins the current model, so that the node can revert if unwitnessed work fails its check.
+"""Pins the current model during a check of unwitnessed work, or a change of lineage.
 
 The fallback is a second store, in DIR/fragments/fallback. Its files are hard links to the log's, so
 it costs no write. A state that the log has not reached stays in memory. The folder appears and

@@ -124,6 +124,14 @@ def open_directory(
     return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps, parsed.relays)
 
 
+def how_to_confirm(directory: Path, is_running: bool) -> str:
+    """Says how a member with an unconfirmed model gets the run's final one."""
+    step = f"run `p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}`"
+    if is_running:
+        step = "keep this node running"
+    return f"To get the final model, {step} while the run's owner is online, and export again."
+
+
 def export_command(directory: Path) -> str:
     return f"p2pdiloco export model --from {shlex.quote(str(directory.absolute()))}"
 

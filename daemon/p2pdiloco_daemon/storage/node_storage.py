@@ -102,6 +102,8 @@ class NodeStorage:
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
         self.log = LineageLog(store, replica, self.disk)
         self.fallback = Fallback(store, self.log, num)
+        self.fallback_lock = asyncio.Lock()
+        """Held while a fallback is being kept, so that no drop or snapshot overtakes that."""
         self.ledger_bucket = self.disk.bucket(LEDGER_SHARE, 0)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.optim.paging import Buffer
@@ -18,8 +19,8 @@ from p2pdiloco.protocol.lineage import (
     describe,
     unpack_record,
 )
-from p2pdiloco_daemon.storage.files import read_head
-from p2pdiloco_daemon.storage.store import StoredFragment, StoredMerge
+from p2pdiloco_daemon.storage.files import Entry, read_head
+from p2pdiloco_daemon.storage.store import FALLBACK, StoredFragment, StoredMerge
 
 logger = logging.getLogger(__name__)
 
@@ -50,16 +51,31 @@ def replay(
     return chain
 
 
-def saved_heads(directory: Path) -> Iterator[tuple[int, Weight]]:
-    """Yields each fragment's newest version that reads, and its weight. It verifies no record."""
-    for folder in directory.glob("fragments/[0-9]*"):
+class SavedHead(NamedTuple):
+    version: int
+    weight: Weight
+    digest: str
+
+
+def saved_heads(directory: Path) -> Iterator[SavedHead]:
+    """Yields the newest readable head of each fragment of the model that an export would take,
+    which is the fallback while there is one. It verifies no record."""
+    for current in sorted(directory.glob("fragments/[0-9]*")):
+        kept = directory / FALLBACK / current.relative_to(directory)
+        folder = kept if kept.exists() else current
         files = [p for p in folder.glob("*") if p.suffix in (".snapshot", ".merge")]
         versions = sorted(((int(p.stem), p) for p in files if p.stem.isdecimal()), reverse=True)
         for version, path in versions:
             with suppress(P2PDilocoError, ValueError):  # a running node may have pruned it
-                record = read_head(path, int(folder.name), version).record
-                yield version, unpack_record(record).weight if record else Weight()
+                yield _head_of(read_head(path, int(folder.name), version))
                 break
+
+
+def _head_of(entry: Entry) -> SavedHead:
+    if not entry.record:
+        return SavedHead(entry.version, Weight(), entry.digest)
+    record = unpack_record(entry.record)
+    return SavedHead(entry.version, record.weight, record.digest)
 
 
 def _record_after(chain: Chain, merge: StoredMerge, run_id: str, signer: Signer) -> Record:

@@ -9,7 +9,7 @@
     DIR/fragments/P/average            the average of recent anchors, see `average_files`
     DIR/fragments/unsaved              memory may be ahead of the disk, see `save_request`
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
-    DIR/fragments/fallback             the log before a check of unwitnessed work, see `fallback`
+    DIR/fragments/fallback             the log before a trial or change of lineage, see `fallback`
 
 Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
 atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a

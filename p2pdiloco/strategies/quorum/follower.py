@@ -29,6 +29,8 @@ from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, election, lone_work, offers, stream_tree
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
+from p2pdiloco.strategies.quorum.fallback import SharedFallback
+from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
 from p2pdiloco.strategies.quorum.records import line_of, remember
@@ -57,7 +59,9 @@ class Follower(StateFetcher):
         self.rollbacks = Rollbacks(node, self._revert)
         self.owner_rollback = OwnerRollback(node, self._revert)
         self.auditor = Auditor(node, self.rollbacks.review_all)
-        self.check = ModelCheck(node, self.rollbacks.begin, self.ask)
+        self.fallback = SharedFallback(node)
+        self.changes = LineageChanges(node, self.fallback, self.rollbacks.begin)
+        self.check = ModelCheck(node, self.fallback, self.rollbacks.begin, self.ask)
 
     def _revert(self, register: QuorumRegister, revert: Revert) -> None:
         """Stops using the fragment's state, and looks for one that may replace it."""
@@ -295,6 +299,7 @@ class Follower(StateFetcher):
             stream_s=stream_s,
         )
         register.pursuit = PendingCatchUp(catch_up, lineage, source)
+        self.changes.before_catch_up(register, register.pursuit)
         self.synchronizer.give_up(register, "a newer version is being fetched")
         self.node.do(catch_up)
 
@@ -346,6 +351,7 @@ class Follower(StateFetcher):
                 node.failed_spreaders.forgive(node.member_of(pursuit.source))
             register.due_since = None
             self.check.reached(register)
+            self.changes.reached(register)
             hand_over(node, register)
 
     def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:

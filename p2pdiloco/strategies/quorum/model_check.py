@@ -17,10 +17,11 @@ from dataclasses import dataclass, field
 
 from p2pdiloco.planning.evaluation import check_period_s
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import DropFallback, KeepFallback, ScoreModel
+from p2pdiloco.protocol.actions import ScoreModel
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
 from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.rivals import Rivals
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
@@ -33,6 +34,7 @@ LOSS_FLOOR = 0.2
 """The smallest loss by which a rise is divided, since the relative noise of less is large."""
 FOLLOW_S = (60.0, 1800.0)
 """Unwitnessed work may take as long to fetch as it took to make, within these bounds."""
+TOO_SLOW = "it could not be fetched in time"
 RESCORE_S = 5.0
 SCORE_TRIES = 12
 """After this many failed evaluations a node takes the work unchecked, and says so."""
@@ -54,7 +56,7 @@ class _Progress:
 
     epoch: int = 0
     first_heads: tuple[str, ...] = ()
-    """The heads with which the trial began. They are never on trial, or it could not end."""
+    """The heads at its start and in the fallback. They are never on trial, or it could not end."""
     makers: list[PeerId] = field(default_factory=list)
     """The invites on trial."""
     donors: dict[int, PeerId] = field(default_factory=dict)
@@ -62,7 +64,6 @@ class _Progress:
     fetched: set[int] = field(default_factory=set)
     work_since: float = 0.0
     following_since: float = 0.0
-    is_kept: bool | None = None
     score_at: float | None = None
     """When the next evaluation is due."""
     num_failures: int = 0
@@ -79,6 +80,7 @@ class ModelCheck:
     def __init__(
         self,
         node: QuorumState,
+        fallback: SharedFallback,
         revert: Callable[[QuorumRegister, int, str], None],
         ask: Callable[[QuorumRegister, PeerId], None],
     ) -> None:
@@ -86,6 +88,7 @@ class ModelCheck:
         self.stage = Stage.IDLE
         self.rivals = Rivals(node)
         self._trial = node.trial
+        self._fallback = fallback
         self._revert = revert
         self._ask = ask
         self._progress = _Progress()
@@ -170,11 +173,6 @@ class ModelCheck:
         self._progress.fetched.add(register.index)
         self._trial.awaited.discard(register.index)
 
-    def kept(self, event: events.FallbackKept) -> None:
-        self._progress.is_kept = not event.failure
-        if event.failure:
-            self._progress.reason = f"this node could not go back from it: {event.failure}"
-
     def scored(self, event: events.ModelScored) -> None:
         node = self.node
         self._is_scoring = False
@@ -246,12 +244,13 @@ class ModelCheck:
         node = self.node
         digests = tuple(head.digest for head in node.heads)
         self.stage = Stage.PREPARING
-        self._progress = _Progress(epoch=node.epoch, first_heads=digests, work_since=node.now)
+        self._fallback.hold(self)
+        first_heads = (*digests, *self._fallback.digests)
+        self._progress = _Progress(epoch=node.epoch, first_heads=first_heads, work_since=node.now)
         if self._last_score.digests == digests:
             self._progress.before = self._last_score
         else:
             self._progress.score_at = node.now
-        self.node.do(KeepFallback())
 
     def _hold_the_rest(self) -> None:
         """Keeps unfetched fragments out of rounds, as a merge would outweigh the work on trial."""
@@ -262,10 +261,10 @@ class ModelCheck:
     def _prepare(self) -> None:
         node = self.node
         self._score_if_due()
-        if self._progress.is_kept is None or (self._is_scoring and not self._fetches_early):
+        if self._fallback.is_pending or (self._is_scoring and not self._fetches_early):
             return
-        if not self._progress.is_kept:
-            self._refuse(self._progress.reason)
+        if self._fallback.failure:
+            self._refuse(f"this node could not go back from it: {self._fallback.failure}")
             self._end()
         elif self._progress.score_at is None:
             self.stage = Stage.FOLLOWING
@@ -289,7 +288,7 @@ class ModelCheck:
             made_s = self._progress.following_since - self._progress.work_since
             if waited_s < min(max(made_s, FOLLOW_S[0]), FOLLOW_S[1]) + self._budgeted_s:
                 return
-            self._refuse("it could not be fetched in time")
+            self._refuse(TOO_SLOW)
         elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
             return
         self.stage = Stage.SCORING
@@ -428,4 +427,4 @@ class ModelCheck:
         self._stop_waiting()
         self._trial.heads = {}
         self._trial.unchecked = {}
-        self.node.do(DropFallback())
+        self._fallback.release(self)

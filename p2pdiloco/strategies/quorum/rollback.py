@@ -148,7 +148,8 @@ def sound_part(
     if node.proof_against(node.me) and (is_abandoned or not revert):
         return records  # a convicted node follows the others
     seeks_another = revert and revert.version > chain.version  # else it undoes what it can
-    if is_usurped(node, records) and (seeks_another or not is_usurped(node, chain.records)):
+    has_no_choice = is_usurped(node, chain.records) or _only_lags(chain, page)
+    if is_usurped(node, records) and (seeks_another or not has_no_choice):
         return None
     oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
     if revert:
@@ -162,6 +163,13 @@ def sound_part(
             sound = records[: record.version - records[0].version]
             return sound if sound or record.version == 1 else None
     return records
+
+
+def _only_lags(chain: Chain, page: RecordsFetched) -> bool:
+    """Whether the donor has trained on our lineage and offers its continuation. It is then no
+    newcomer with a foreign branch, but has kept what it could not undo."""
+    is_old_member = any(record.tokens_of(page.peer) for record in chain.records)
+    return is_old_member and chain.common_version(page.records) == chain.version
 
 
 def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:

@@ -19,7 +19,7 @@ from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import claims, election, stream_tree
+from p2pdiloco.strategies.quorum import claims, election, stream_tree, work_in_flight
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
@@ -41,9 +41,6 @@ SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
-SLOW_PERIODS_KEPT = 4
-"""In a scaled run a slow learner keeps up to this many times H steps. Rounds follow so closely that
-it misses most of them."""
 DRAIN_GATHERINGS = 10
 """Steps that no round could merge in this many timeouts do not hold up the end of the run."""
 TURNOVERS_MIN, TURNOVERS_MIN_DECAYED, TURNOVERS_MIN_SPARSE_END = 32, 2.0, 0.25
@@ -261,56 +258,10 @@ class QuorumState(CoreState):
         return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
 
     def share_to_keep(self, register: QuorumRegister) -> float:
-        """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
-        same, so work counts less with each merge that it misses, and is dropped after a few.
-
-        Before the rules of 0.6, and in a script, a slow learner keeps its few steps whole, and the
-        others drop a missed period unless the batch is divided.
-        """
-        head = register.chain.head if register.chain else None
-        if not self.config.keep_in_flight or not head or head.parent != register.handed:
-            return 0.0
-        periods = SLOW_PERIODS_KEPT if self.config.fills_links else 1
-        periods += self.plan.stride - 1 if self.plan else 0
-        are_few = register.steps <= periods * self.times.inner_steps
-        was_offered = register.offered_for == head.version
-        members = scaling.effective_members(head.contributors) if self.config.autoscales else 1.0
-        share = self.config.keep_in_flight * scaling.keep_factor(members)
-        if self.config.features.keeps_fast_pace and self.config.autoscales:
-            if self.cannot_help or not (was_offered or are_few):
-                return 0.0
-            return self._weighted_by_age(register, share)
-        if self.is_slow and are_few:
-            return 1.0
-        return share if was_offered or (are_few and self.config.divides_batch) else 0.0
-
-    def _weighted_by_age(self, register: QuorumRegister, share: float) -> float:
-        """Lowers the share for a learner whose update spans many periods. All merges that arrive
-        during one update count as one, so the later ones take nothing further."""
-        if register.installed != register.version - 1:
-            return 1.0
-        periods = self.update_s / self.plan.period_s if self.plan else 0.0
-        return share * scaling.age_factor(periods)
+        return work_in_flight.share_to_keep(self, register, self.is_slow)
 
     def should_skip_install(self, register: QuorumRegister) -> bool:
-        """Whether a slow learner has steps that missed this merge, and would miss the next too.
-
-        A learner takes a merge only between updates, and can offer nothing until it has. One whose
-        updates keep ending during a fragment's round would thus never be in that fragment's merges.
-        """
-        config = self.config
-        if not (config.features.keeps_fast_pace and config.autoscales) or config.mixes_below_quorum:
-            return False
-        if not (self.plan and self.is_slow) or self.is_ending or self.learner.is_resting:
-            return False
-        if register.has_skipped_install or register.offer or register.offered_for:
-            return False
-        head = register.chain.head if register.chain else None
-        if head is None or head.tokens_of(self.me):
-            return False  # It has work from before a restart, which only an install settles.
-        has_missed = register.steps > 0 and register.installed == register.version - 1
-        next_round_at = self.now + self.plan.period_s - self.plan.sync_s
-        return has_missed and self.learner.stepped_at + self.update_s > next_round_at
+        return self.is_slow and work_in_flight.should_skip_install(self, register)
 
     def sits_out(self, round_id: RoundId) -> bool:
         """Whether our uplink is too slow for this round. The fragments take turns."""
@@ -340,7 +291,7 @@ class QuorumState(CoreState):
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> bool:
         """At the end of the run: whether some learner has steps that a merge should take in."""
-        if self.end.since is None or self.is_closed(register):
+        if self.end.since is None or self.change or self.is_closed(register):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
         is_late = self.now > self.end.since + drain_s

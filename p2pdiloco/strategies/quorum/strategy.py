@@ -95,6 +95,7 @@ class QuorumStrategy(Strategy):
 
     def after_event(self, event: events.Event) -> None:
         self.fetcher.owner_rollback.follow()
+        self.fetcher.changes.poll()
         renewed = self.state.renew(self._beats) or self._renewed
         if self.heartbeats.is_due:
             self.state.review_leases()
@@ -151,7 +152,7 @@ class QuorumStrategy(Strategy):
             case events.AuditFailed():
                 self.fetcher.auditor.failed(event)
             case events.FallbackKept():
-                self.fetcher.check.kept(event)
+                self.fetcher.fallback.answered(event)
             case events.ModelScored():
                 self.fetcher.check.scored(event)
             case events.RecordsFetched():

@@ -1,39 +1,12 @@
 """Whole nodes on a virtual clock: the owner's machine, with its two nodes, misses the end."""
 
-import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tiny_run import PERIOD_S, Swarm, TinyTrainer, new_run, play_swarm
+from machines import NEVER_S, finished, start
+from tiny_run import Swarm, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
-from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco_daemon.shell.node_shell import NodeShell
-
-MACHINES = {"first": 1, "own": 1, "anna": 2, "anna-2": 2, "bob": 3}
-NEVER_S = 1e6
-
-
-def start(swarm: Swarm, *names: str, loading_s: float = 0.0) -> None:
-    for name in names:
-
-        def place(shell: NodeShell, name: str = name) -> None:
-            state, donors = shell.node.state, (swarm.peer("first"),) * (name != "first")
-            state.config = replace(state.config, machine=MACHINES[name], genesis_donors=donors)
-
-        trainer = None if name == "first" else TinyTrainer(swarm.fragments, name)
-        step_s, invite = PERIOD_S / swarm.spec.sync.inner_steps, name.removesuffix("-2")
-        member = Member(name, trainer, step_s, place, invite=invite, loading_s=loading_s)
-        VirtualSwarm.start(swarm, member)
-
-
-async def finished(swarm: Swarm, *names: str) -> None:
-    await swarm.train(1)
-    async with asyncio.timeout(300):
-        for name in names:
-            await swarm.nodes[name].shell.finished.wait()
-    await swarm.train(3)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import json
 import random
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from protocol_builders import BOOT, B, C, Script, issue, protocol_4
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
 from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
@@ -166,3 +168,23 @@ def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
     state.config = replace(state.config, is_observer=False)
     assert ends_within(script, ALONE_S + 10, beside) == (beside == B)
     assert script.node.ending.missing == [C] and not state.is_confirmed
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: bool) -> None:
+    script = ending(B)
+    finishes_after_s(script, **({"bert": DONE} if is_confirmed else {}))
+    script.beat(C)
+    assert script.node.state.may_follow(C) != is_confirmed
+    script.wait(1.0)
+    script.beat(C, is_ending=True)
+    assert script.node.state.may_follow(C)
+
+
+def test_the_architecture_shows_every_transition() -> None:
+    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
+    for cause in EndCause:
+        sources = [stage for stage in EndStage if cause in TRANSITIONS[stage]]
+        [target] = {TRANSITIONS[stage][cause] for stage in sources}
+        names = ", ".join(stage.name for stage in sources)
+        assert f"| {names} | {cause.name} | {target.name} |" in page

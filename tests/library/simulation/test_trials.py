@@ -124,6 +124,10 @@ def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed:
     assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
 
 
+def test_a_first_peer_that_lags_follows_what_the_honest_member_could_not_undo() -> None:
+    assert any(machine.is_faulty for machine in run_default_trial(700013).learners)
+
+
 def test_a_member_that_the_last_merges_hardly_include_does_not_rest() -> None:
     run_default_trial(236)
 

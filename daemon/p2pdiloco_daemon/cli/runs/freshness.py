@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import floor
@@ -18,9 +19,9 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
-from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
-from p2pdiloco_daemon.storage.replay import saved_heads
+from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +38,10 @@ class SavedProgress:
     end_tokens: int | None = None
     is_at_end: bool = False
     """Whether the run's end is reached, or was ordered."""
+    has_finished: bool = False
+    """Whether the peer has ended its part, with or without a confirmation."""
     is_final: bool = False
+    """Whether it has finished, and another node has confirmed its model."""
 
     @property
     def percent(self) -> float | None:
@@ -62,21 +66,23 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
         return SavedProgress(peer=peer)
     heads = list(saved_heads(directory))
     spec, log = signed.spec, _orders(signed, run)
-    tokens = min((weight.tokens_total for _, weight in heads), default=0)
+    tokens = min((head.weight.tokens_total for head in heads), default=0)
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
     end = log.amendment.end_instead_of(spec.end_tokens)
     is_at_end = log.has_finish or (end is not None and tokens >= end)
+    has_finished = is_at_end and _has_finished(peer)
     return SavedProgress(
         peer=peer,
         has_model=len(heads) == spec.sync.num_fragments,
-        num_merges=sum(version for version, _ in heads),
-        epoch=min((weight.epoch for _, weight in heads), default=0),
+        num_merges=sum(head.version for head in heads),
+        epoch=min((head.weight.epoch for head in heads), default=0),
         tokens=tokens,
         unit=spec.traits.unit,
         end_tokens=end,
         is_at_end=is_at_end,
-        is_final=is_at_end and _has_finished(peer) and not _may_have_missed_the_end(peer, run),
+        has_finished=has_finished,
+        is_final=has_finished and (not peer.is_node or _is_confirmed(directory, heads)),
     )
 
 
@@ -96,6 +102,11 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
     if _rank(best) > _rank(own):
         which = "the final one" if best.is_final else "a newer one"
         advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
+    elif own.is_at_end and not run.peer(Need.FIRST_PEER):
+        return (
+            f"this may not be the final model of the run ({own.words}), because no other machine "
+            f"has confirmed it. {how_to_confirm(source.directory, source.is_running)}"
+        )
     else:
         owners = None if source.is_running else run.peer(Need.FIRST_PEER)
         advice = _advice(owners or source, own.is_at_end)
@@ -135,12 +146,14 @@ def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
     return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
 
 
-def _may_have_missed_the_end(peer: LocalPeer, run: LocalRun) -> bool:
-    """Whether this is the owner's node, and none of its partners has confirmed its model."""
-    if peer.is_node and run.peer(Need.FIRST_PEER):
-        with suppress(*DAMAGE):
-            core = _saved_core(peer.directory)
-            return "partners" in core and "confirmed" not in core
+def _is_confirmed(directory: Path, heads: Sequence[SavedHead]) -> bool:
+    """Whether another node was seen to end with exactly this model. As in `Ending.is_final`, a node
+    of the same machine is enough only if no partner on another one is missing."""
+    digests = [head.digest for head in heads]
+    with suppress(*DAMAGE):
+        core = dict(_saved_core(directory))
+        is_agreed = core.get("agreed") == digests and not core.get("partners")
+        return is_agreed or core.get("confirmed") == digests
     return False
 
 

@@ -1,4 +1,4 @@
-"""Keeps a fallback and evaluates the swarm's model, for a check of unwitnessed work."""
+"""Keeps a fallback, and evaluates the swarm's model for a check of unwitnessed work."""
 
 import asyncio
 import math
@@ -18,11 +18,9 @@ class Checks:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = shell.storage
-        self._in_order = asyncio.Lock()
-        """A drop must not overtake the fallback that it ends."""
 
     async def keep_fallback(self) -> None:
-        async with self._in_order:
+        async with self._storage.fallback_lock:
             try:
                 await self._storage.disk.run(self._storage.fallback.keep, await self._model())
             except Expected as error:
@@ -32,7 +30,7 @@ class Checks:
                 self._shell.post(events.FallbackKept())
 
     async def drop_fallback(self) -> None:
-        async with self._in_order:
+        async with self._storage.fallback_lock:
             with logging_store_errors():
                 await self._storage.disk.run(self._storage.fallback.drop)
 

@@ -1,0 +1,80 @@
+"""Checks what each node says and does at the end of a run, against what really happened."""
+
+from collections import defaultdict
+from collections.abc import Callable
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.simulation.machine import Machine
+
+Model = tuple[str, ...]
+"""The digests of a model's heads."""
+
+
+class Endings:
+    """Watches every event. `hold` raises for a machine unless the violation is empty."""
+
+    def __init__(self, hold: Callable[[PeerId, str], None]) -> None:
+        self._hold = hold
+        self._ending_lives: set[tuple[PeerId, int]] = set()
+        self._num_orders: dict[PeerId, int] = {}
+        self._holders: defaultdict[Model, set[PeerId]] = defaultdict(set)
+        """The nodes that were ready to end with each model."""
+        self._claims: dict[PeerId, Model | None] = {}
+        """The model that each finished node calls final; None if it says that it cannot tell."""
+        self._sealed: Model | None = None
+        self._shown_seals: dict[PeerId, Model | None] = {}
+        """The sealed model that each node knew of when it finished."""
+
+    def after_event(self, machine: Machine) -> None:
+        assert machine.node
+        state = machine.node.state
+        life = (machine.name, machine.life)
+        if not state.is_ending:
+            if life in self._ending_lives:
+                self._ending_lives.remove(life)
+                self._check_resumption(state)
+            return
+        self._ending_lives.add(life)
+        self._num_orders[state.me] = _num_orders(state)
+        if not state.end.is_drained:
+            return
+        model = tuple(head.digest for head in state.heads)
+        self._holders[model].add(state.me)
+        if state.end.sealed_by == state.me:
+            self._sealed = model
+        if machine.node.ending.is_finished:
+            self._claims[state.me] = model if machine.node.ending.is_final else None
+            self._shown_seals[state.me] = self._sealed if state.end.sealed_by else None
+
+    def _check_resumption(self, state: CoreState) -> None:
+        """Checks that a node resumes for an order or for a whole lineage, never for a replay."""
+        self._claims.pop(state.me, None)
+        if _num_orders(state) != self._num_orders[state.me] or not state.end_tokens:
+            return
+        tokens_to_come = (
+            register.pursuit.lineage[-1].tokens_total
+            if register.pursuit and register.pursuit.lineage
+            else head.tokens_total
+            for register, head in zip(state.registers, state.heads, strict=True)
+        )
+        if min(tokens_to_come) >= state.end_tokens:
+            self._hold(state.me, "it takes its own replay for an extension of the run")
+
+    def check_claims(self) -> None:
+        """Checks that every node has ended with the sealed model, or says that it cannot tell.
+
+        The exception is a group that has ended together and never heard of the seal. Its members
+        cannot tell that from a run whose owner is offline.
+        """
+        for name, model in self._claims.items():
+            if model is None or model == self._sealed:
+                continue
+            if self._holders[model] == {name}:
+                self._hold(name, "it calls a model final that no other node has ended with")
+            if self._shown_seals[name] not in (None, model):
+                self._hold(name, "it calls a model final although it knows that another is sealed")
+
+
+def _num_orders(state: CoreState) -> int:
+    return len(state.orders.orders) if state.orders else 0

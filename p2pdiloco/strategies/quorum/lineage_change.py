@@ -1,0 +1,119 @@
+"""Makes a change of lineage atomic, although the fragments arrive one by one.
+
+Each fragment loads an older snapshot and replays the other lineage's merges, which can take
+minutes. Until all have arrived, the node's progress is that of its old model, and its fallback has
+that model for an export or a restart.
+
+If the donors go away, a node that trains continues from what it has, since training mends a mix of
+lineages. A node at the run's end cannot do that, so it returns to its old model.
+"""
+
+from collections.abc import Callable
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.register import PendingCatchUp
+from p2pdiloco.protocol.state import LineageChange
+from p2pdiloco.strategies.quorum.fallback import SharedFallback
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+
+DONOR_S = 60.0
+"""A node at the run's end waits this long for somebody to offer the rest of the new lineage."""
+GIVEN_UP = "nobody offers the rest of the other model"
+
+
+class LineageChanges:
+    """Keeps `node.change`. `revert` undoes a fragment's merges from a version on."""
+
+    def __init__(
+        self,
+        node: QuorumState,
+        fallback: SharedFallback,
+        revert: Callable[[QuorumRegister, int, str], None],
+    ) -> None:
+        self._node = node
+        self._fallback = fallback
+        self._revert = revert
+
+    def before_catch_up(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
+        """Begins or extends a change, if this catch-up takes the fragment off its head."""
+        node = self._node
+        has_model = all(each.chain for each in node.registers)
+        if not (has_model and register.chain and _leaves_head(register.chain, pursuit)):
+            return
+        if node.change is None:
+            tokens = min(head.tokens_total for head in node.heads)
+            epoch = None if node.going_back else node.epoch
+            node.change = LineageChange(tokens_before=tokens, epoch=epoch, active_at=node.now)
+            if node.config.by_invite:  # The ledger of an earlier run cannot go back at a restart.
+                self._fallback.hold(self)
+        node.change.has_arrived[register.index] = False
+        if pursuit.source != node.me:
+            node.change.donor = pursuit.source
+            node.change.is_given_up = False
+
+    def reached(self, register: QuorumRegister) -> None:
+        """Notes that a catch-up has reached its target."""
+        if self._node.change:
+            self._node.change.has_arrived[register.index] = True
+
+    def poll(self) -> None:
+        """Ends the change once the model is whole, or gives it up."""
+        node = self._node
+        change = node.change
+        if change is None:
+            return
+        lacking = (r for r in node.registers if not change.has_arrived.get(r.index))
+        if any(r.pursuit or r.revert or node.better_heads(r) for r in lacking):
+            change.active_at = node.now
+        elif not (self._can_return(change) and self._is_partial(change)):
+            node.change = None
+            self._fallback.release(self)
+        elif node.trial.fragments or any(r.pursuit or r.revert for r in node.registers):
+            change.active_at = node.now
+        elif node.now > change.active_at + DONOR_S * node.membership.slowness:
+            self._give_up(change)
+
+    def _can_return(self, change: LineageChange) -> bool:
+        node = self._node
+        is_allowed = node.is_ending and change.epoch == node.epoch
+        return is_allowed and self._fallback.is_kept and not change.is_given_up
+
+    def _is_partial(self, change: LineageChange) -> bool:
+        has_broken_off = not all(change.has_arrived.values())
+        return has_broken_off or bool(change.donor and self._lacks_fragments_of(change.donor))
+
+    def _lacks_fragments_of(self, donor: PeerId) -> bool:
+        """Whether the donor's model has a fragment that was to replace ours. What a live donor has
+        and we do not fetch is refused, unless it is sealed."""
+        node = self._node
+        member = node.membership.members.get(donor)
+        heartbeat = member.heartbeat if member else None
+        if heartbeat is None or (node.is_alive(donor) and node.end.sealed_by != donor):
+            return False
+        if heartbeat.is_sealed and donor in node.config.genesis_donors[:1]:
+            return heartbeat.heads != node.heads
+        heads = zip(node.registers, heartbeat.heads, strict=True)
+        return any(register.gains_from_head(head) for register, head in heads)
+
+    def _give_up(self, change: LineageChange) -> None:
+        node = self._node
+        change.is_given_up = True
+        for register, digest in zip(node.registers, self._fallback.digests, strict=True):
+            if register.chain and register.chain.digest != digest:
+                change.has_arrived[register.index] = False
+                self._revert(register, 1, GIVEN_UP)
+
+
+def _leaves_head(chain: Chain, pursuit: PendingCatchUp) -> bool:
+    """Whether the catch-up passes through a state that does not descend from our head."""
+    snapshot = pursuit.catch_up.snapshot
+    if snapshot is None:
+        return False
+    if snapshot.version <= chain.version:
+        return True
+    common = chain.common_version(pursuit.lineage)
+    if common is None:
+        # The records are too far ahead to tell, but witnessed merges are seldom lost.
+        return chain.head is not None and not chain.head.witnesses
+    return common < chain.version
