@@ -85,7 +85,8 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
         _keep_log(arguments)
         if arguments.serve_until and not is_undelivered(arguments.dir):  # the run continues
             if not arguments.unless_ended:
-                return 0  # nothing trains in the background unasked
+                logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
+                return 0
             arguments.serve_until = None
     elif claim := _claim(arguments, recall, machine):
         arguments, options_before, inherited, state = claim

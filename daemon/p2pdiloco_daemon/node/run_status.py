@@ -39,6 +39,8 @@ def completion(
     elif node.state.is_ending:
         left_s, speed = (0.0 if is_finished else None), None
         words += "" if percent == 100 else "; ended by the owner"
+        if is_finished and not node.ending.is_final:
+            words += "; unconfirmed until this node meets another that has finished"
     elif node.state.awaits_start:
         words += "; the run has not started"
     elif not end:
@@ -58,6 +60,7 @@ def completion(
         left_s=left_s,
         words=words,
         export_command=export_command if is_finished else None,
+        is_final=is_finished and node.ending.is_final,
     )
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -41,33 +41,45 @@ async def leave_when_finished(
         is_undelivered = await _is_undelivered(shell)
         if shell.finished.is_set():
             break
+    shell.save()  # An export reads the confirmation from the disk.
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, is_undelivered)
-    node, command = shell.node, export_command(shell.storage.store.directory)
-    tokens, how = node.strategy.tokens_merged, node.ending.explanation
-    lines = [
-        f"the run is finished after {tokens:,} {unit}s; {how}",
-        *([_owner_lacks_it(shell.storage.store.directory)] if is_undelivered and leave else ()),
-        f"export the final model: {command}",
-        *(() if leave else ["this node serves it until you press Ctrl-C"]),
-    ]
     with suppress(OSError):  # the terminal is gone, but the page says it too
-        say("\n".join(lines))
+        say("\n".join(_last_words(shell, unit, is_undelivered, stays=leave is None)))
     if leave:
         leave()
     elif is_undelivered:
         shell.start(deliver(shell), "delivery")
 
 
+def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) -> Iterator[str]:
+    ending = shell.node.ending
+    directory = shell.storage.store.directory
+    tokens = shell.node.strategy.tokens_merged
+    yield f"the run is finished after {tokens:,} {unit}s; {ending.explanation}"
+    if is_undelivered and not stays:
+        yield _owner_lacks_it(directory, ending.is_final)
+    which = "the final model" if ending.is_final else "this unconfirmed model"
+    yield f"export {which}: {export_command(directory)}"
+    if stays:
+        yield "this node serves it until you press Ctrl-C"
+
+
 async def deliver(shell: NodeShell) -> None:
     """Waits while the core serves the final model, until the bootstrap peer has it or keeps no
     model, or the run resumes."""
     state = shell.node.state
+    heads_before = state.heads
     while True:
         await asyncio.sleep(ASK_S)
         if not state.is_ending or (shell.finished.is_set() and not await _is_undelivered(shell)):
             break
     if state.is_ending:
         await final_model_saved(shell)
+        shell.save()
+        if state.heads != heads_before:
+            command = export_command(shell.storage.store.directory)
+            replaced = f"the run's model has replaced this node's own, so export again: {command}"
+            shell.tell(replaced, is_essential=True)
         has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
         shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
@@ -118,10 +130,16 @@ def _first_peer_has_it(shell: NodeShell) -> bool:
     return bool(heartbeat and heartbeat.is_drained and heartbeat.heads == state.heads)
 
 
-def _owner_lacks_it(directory: Path) -> str:
+def _owner_lacks_it(directory: Path, is_final: bool) -> str:
+    command = f"p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
+    if not is_final:
+        return (
+            "the owner's bootstrap peer was not seen with this model, so the owner may lack it or "
+            f"have a better one; to compare the two while the owner is online: {command}"
+        )
     return (
         "the owner's bootstrap peer was not seen to get the final model, so the owner may lack it; "
-        f"to serve it at any time: p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
+        f"to serve it at any time: {command}"
     )
 
 

@@ -22,6 +22,8 @@ class Completion:
     """The numbers for people, with the reason for any that is unknown."""
     export_command: str | None = None
     """Set once the run is finished."""
+    is_final: bool = False
+    """Whether the node has finished, and another node has confirmed its model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,6 +16,7 @@ from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.first_peer.members_file import MemberEntry
 from p2pdiloco_daemon.first_peer.scores import Scores
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.replay import saved_heads
 
 pytestmark = pytest.mark.usefixtures("data")
 
@@ -54,6 +55,36 @@ def test_what_the_owners_node_has_finished_alone_is_not_the_final_model() -> Non
     (node / "node.json").write_text(json.dumps({"core": {"partners": [["a", "anna", 2]]}}))
     run.first_peer(12, is_finished=True, is_confirmed=False)
     assert "no member has confirmed" in doubt(newest(node))
+
+
+@pytest.mark.parametrize(
+    ("seen_as", "partners", "is_final"),
+    [
+        ("confirmed", [["a", "anna", 2]], True),
+        ("agreed", [], True),
+        ("agreed", [["a", "anna", 2]], False),
+        ("nothing", [], False),
+    ],
+)
+def test_a_members_model_is_final_only_if_it_is_confirmed(
+    seen_as: str, partners: list[object], is_final: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = SavedRun.named("a").node(10, "finished")
+    core = {seen_as: [head.digest for head in saved_heads(node)], "partners": partners}
+    (node / "node.json").write_text(json.dumps({"core": core}))
+    assert main(["status", "--json"]) == 0
+    status = json.loads(capsys.readouterr().out)
+    assert status["state"] == "finished"
+    assert status["completion"]["is_final"] == is_final
+    for words in (doubt(node) or "", status["sentence"]):
+        assert (f"p2pdiloco join --dir {node}" in words) != is_final
+
+
+@pytest.mark.parametrize("saved", ['{"core": {"confirmed": ["another"]}}', '{"core": 1}', "{"])
+def test_a_stale_or_damaged_confirmation_does_not_count(saved: str) -> None:
+    node = SavedRun.named("a").node(10, "finished")
+    (node / "node.json").write_text(saved)
+    assert "may not be the final model" in doubt(node)
 
 
 def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:

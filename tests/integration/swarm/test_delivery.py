@@ -48,7 +48,8 @@ def finish_without_first_peer(
     missed = read_members(first.directory).tokens_merged
     end = wait_until("more merges", lambda: (n := tokens_merged(node)) > missed and n) + 5000
     assert main(["amend", "--dir", str(first.directory), "--end-tokens", str(end)]) == 0
-    assert is_undelivered(finished(node)) and "the owner may lack it" in node.words()
+    assert is_undelivered(finished(node, "this unconfirmed model"))
+    assert "the owner may lack it" in node.words()
     return node
 
 
@@ -82,7 +83,7 @@ def test_the_final_model_reaches_the_owner(
     first.leave()
     final = exported(first.directory, tmp_path / "final")
     assert early != final == exported(node.directory, tmp_path / "member")
-    assert "not the final" not in capsys.readouterr().err
+    assert "the final model of the run" not in capsys.readouterr().err
     start_as_service(node, stack).process.wait(PATIENCE_S)
     assert "so it is not started" in node.words()
 
@@ -129,4 +130,5 @@ def test_nothing_is_owed_to_a_first_peer_that_keeps_no_model(
     spec = f"{SPEC}[end]\ntokens = 5000\n"
     stack.callback((first := BootstrapProcess(tmp_path, spec=spec, options=["--no-follow"])).end)
     stack.callback((node := NodeProcess(tmp_path / "node", first.invite)).end)
-    assert not is_undelivered(finished(node)) and "may lack" not in node.words()
+    assert not is_undelivered(finished(node, "this unconfirmed model"))
+    assert "may lack" not in node.words()

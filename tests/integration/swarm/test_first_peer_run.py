@@ -69,12 +69,12 @@ def exported(source: Path, target: Path, *options: str) -> bytes:
     return (target / "model.safetensors").read_bytes()
 
 
-def finished(node: NodeProcess) -> Path:
+def finished(node: NodeProcess, model: str = "the final model") -> Path:
     """Waits for `join` to exit by itself, and returns the directory that it says to export."""
     node.children()
     assert node.process.wait(PATIENCE_S) == 0, node.words()
     assert node.left_nothing() and "Traceback" not in node.words()
-    return Path(re.findall("export the final model: .* --from (.*)", node.words())[-1])
+    return Path(re.findall(f"export {model}: .* --from (.*)", node.words())[-1])
 
 
 def tokens_merged(node: NodeProcess) -> int:

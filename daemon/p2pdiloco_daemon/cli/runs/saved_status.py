@@ -9,7 +9,7 @@ from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
-from p2pdiloco_daemon.storage.node_directory import export_command
+from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
 
 
 def show_saved(run: LocalRun, as_json: bool) -> int:
@@ -19,7 +19,7 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     serves = any(not peer.is_node and peer.is_running for peer in run.peers)
     status = _document(run, saved, serves)
     print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
-    if saved.is_final or serves:
+    if saved.is_final or serves or _has_ended_alone(run, saved):
         return 0
     if first_peer := run.peer(Need.FIRST_PEER):
         raise UserError(
@@ -33,16 +33,26 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     )
 
 
+def _has_ended_alone(run: LocalRun, saved: SavedProgress) -> bool:
+    """Whether a member has finished with an unconfirmed model. On the owner's machine the run then
+    counts as stopped, since it is the owner who has to start it again."""
+    return saved.has_finished and not saved.is_final and not run.peer(Need.FIRST_PEER)
+
+
 def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     """Uses the names of a page's status, as far as they apply."""
     directory = saved.peer.directory
     state, sentence = "stopped", "Stopped on this machine before the end of the run."
     if saved.is_final:
         state, sentence = "finished", "The run is finished."
+    elif _has_ended_alone(run, saved):
+        state = "finished"
+        advice = how_to_confirm(directory, saved.peer.is_running)
+        sentence = f"This node has finished, but no other machine has confirmed its model. {advice}"
     elif serves:
         state = "serving"
         sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
-    if is_undelivered(directory):
+    if saved.is_final and is_undelivered(directory):
         sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
     known = read_members(directory) or MembersFile()
     return {
@@ -55,6 +65,7 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
             "tokens_merged": saved.tokens,
             "end_tokens": saved.end_tokens,
             "percent": saved.percent,
+            "is_final": saved.is_final,
             "words": saved.words if saved.has_model else "no merged model is here",
             "export_command": export_command(directory) if saved.has_model else None,
         },
