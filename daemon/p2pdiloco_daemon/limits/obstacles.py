@@ -14,7 +14,7 @@ from typing import Literal, get_args
 
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco_daemon.status.control import Pause
-from p2pdiloco_daemon.system.disk_space import advice_for_space
+from p2pdiloco_daemon.system.disk_space import advice_for_space, is_disk_full
 
 Obstacle = Literal["disk", "free_memory", "port"]
 OBSTACLES = get_args(Obstacle)
@@ -25,8 +25,6 @@ PROBE_BYTES = 1 << 20
 RETRY_S_MIN = 15.0
 RETRY_S_MAX = 600.0
 """The wait doubles between these bounds, because each start spends seconds on importing torch."""
-
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
 class ShortageError(UserError):
@@ -67,7 +65,7 @@ def pause_for_room(directory: Path) -> Pause | None:
         with tempfile.TemporaryFile(dir=directory) as probe:
             probe.write(os.urandom(PROBE_BYTES))  # A file system may compress zeros away.
     except OSError as error:
-        if error.errno in _NO_ROOM:
+        if is_disk_full(error):
             sentence = (
                 f"Paused: the disk of {_printable(str(directory))} is full. "
                 f"The node starts again by itself when you {advice_for_space()}."
@@ -101,7 +99,7 @@ def _obstacle_of(error: Exception, directory: Path) -> Obstacle | None:
                 return cause.obstacle
             case StoreError():
                 return "disk"
-            case OSError() if cause.errno in _NO_ROOM:
+            case OSError() if is_disk_full(cause):
                 return "disk"
             case OSError(errno=errno.EADDRINUSE):
                 return "port"
@@ -114,7 +112,8 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None and error not in seen:
         yield error
         seen.append(error)
-        error = error.__cause__
+        # An error that was raised again from itself keeps its first cause only as its context.
+        error = error.__context__ if error.__cause__ is error else error.__cause__
 
 
 def _printable(text: str) -> str:
