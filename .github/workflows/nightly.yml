@@ -1,4 +1,5 @@
-# What must pass before a release: every seed and case, in eight parts.
+# What must pass before a release: every seed and case, in eight parts, and a swarm with nodes
+# of the last release.
 name: Nightly
 
 on:
@@ -38,6 +39,24 @@ jobs:
           path: |
             _build/durations
             _build/coverage/data
+
+  last-release:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 2g
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      REQUIRE_LAST_RELEASE: "1"  # the test fails where it would be skipped
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0  # the release's code comes from the history
+          persist-credentials: false
+      # The checkout belongs to another user than the container's.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make test-all TESTS=tests/integration/swarm/test_last_release.py
 
   coverage:
     needs: test-all

@@ -15,6 +15,12 @@ from p2pdiloco_daemon.cli.check import resolve_draft
 from tests.fixtures.resolve_drafts import KINDS, draft_text, settings
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
+SINCE_0_3 = [
+    (release, defaults)
+    for release in ("0.3.0", "0.4.0", "0.5.0")
+    for defaults in (None, release[:3])
+]
+"""These releases know the key `defaults`, so they have recorded drafts with and without it."""
 
 
 @cache
@@ -34,7 +40,7 @@ def runs_of(release: str, keyed: bool = False) -> dict[str, RunSpec]:
     outcomes = [each for each in stored["outcomes"] if each["keyed"] == keyed]
     changes = {name: each["changed"] for each in outcomes for name in each["drafts"]}
     for name, changed in changes.items():
-        tree = draft(name, "0.3" if keyed else None).model_dump(exclude={"defaults"})
+        tree = draft(name, release[:3] if keyed else None).model_dump(exclude={"defaults"})
         for path, value in (stored["bare"] | changes[f"{name.split()[0]} 0"] | changed).items():
             table, key = path.split(".")
             tree.setdefault(table, {})[key] = value
@@ -42,17 +48,15 @@ def runs_of(release: str, keyed: bool = False) -> dict[str, RunSpec]:
     return runs
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"])
 def test_the_defaults_of_the_spec_itself_are_those_of_every_release(release: str) -> None:
     bare, today = recorded(release)["bare"], settings(RunSpec(name="run"))
     assert bare and {key: today[key] for key in bare} == bare
 
 
-@pytest.mark.parametrize(
-    ("release", "defaults"), [("0.2.0", "0.2"), ("0.3.0", None), ("0.3.0", "0.3")]
-)
+@pytest.mark.parametrize(("release", "defaults"), [("0.2.0", "0.2"), *SINCE_0_3])
 def test_a_new_run_gets_the_settings_of_its_release(release: str, defaults: str | None) -> None:
-    runs = runs_of(release, keyed=defaults == "0.3")
+    runs = runs_of(release, keyed=defaults not in (None, "0.2"))
     assert {name.split()[0] for name in runs} == KINDS.keys()
     for name, run in runs.items():
         assert differences(with_defaults(draft(name, defaults)), run) == [], name
@@ -60,10 +64,10 @@ def test_a_new_run_gets_the_settings_of_its_release(release: str, defaults: str 
 
 @pytest.mark.parametrize(
     ("release", "defaults"),
-    [("0.1.0", None), ("0.2.0", None), ("0.2.0", "0.2"), ("0.3.0", None), ("0.3.0", "0.3")],
+    [("0.1.0", None), ("0.2.0", None), ("0.2.0", "0.2"), *SINCE_0_3],
 )
 def test_a_started_run_goes_on_with_its_file(release: str, defaults: str | None) -> None:
-    for name, run in runs_of(release, keyed=defaults == "0.3").items():
+    for name, run in runs_of(release, keyed=defaults not in (None, "0.2")).items():
         assert differences(with_defaults(draft(name, defaults), run), run) == [], name
 
 
