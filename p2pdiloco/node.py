@@ -177,7 +177,8 @@ class Node:
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         tally = [list(count) for count in state.tally.counts.items()]
         later = {"proofs": proofs, "confirmed": state.end.confirmed, "tally": tally}
-        later["agreed"], later["partners"] = state.end.agreed, self.ending.partners.save()
+        later["agreed"] = state.end.agreed
+        later["partners"] = self.ending.partners_to_save()
         later["several_invites"] = state.has_several_invites
         later["started"] = state.config.wait_for > 0 and not state.awaits_start
         later["read"] = self.dealer.save() if self.dealer else []

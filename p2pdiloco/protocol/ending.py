@@ -83,6 +83,12 @@ class Ending:
         """Whether another node ends with our model, and nobody is missing who may hold another."""
         return self.node.is_agreed and not self.missing
 
+    def partners_to_save(self) -> list[list[str | int]]:
+        """Returns the partners that a restart is to wait for. A model that has become final without
+        them waits for nobody, or a member that came late would undo that."""
+        is_settled = self.is_final and (self.is_finished or self.node.end.sealed_by)
+        return [] if is_settled and not self.is_confirmed else self.partners.save()
+
     def update(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
         node = self.node

@@ -59,10 +59,6 @@ class Partners:
         return len({self._known[peer].machine or peer for peer in peers if peer in self._known})
 
     def save(self) -> list[list[str | int]]:
-        """Returns the partners that a restart would wait for. A sealed model waits for nobody, or
-        a member that came late would unseal it."""
-        if self._node.end.sealed_by and self._node.is_agreed:
-            return []
         return [[peer, *partner] for peer, partner in sorted(self._known.items())]
 
     def resume(self, saved: Iterable[tuple[str, str, int]]) -> None:

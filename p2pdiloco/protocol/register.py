@@ -57,7 +57,9 @@ class PendingCatchUp:
 
 class RevertCause(Enum):
     UNSOUND = auto()
-    """The lineage is discredited, fails its check, or is not the sealed one."""
+    """The lineage is discredited, or fails its check."""
+    FINAL_MODEL = auto()
+    """At the run's end, the fragment is to be that of the sealed model, or else of our old one."""
     ABANDONED = auto()
     """This node is convicted, and all others have left its lineage."""
     ORDERED = auto()

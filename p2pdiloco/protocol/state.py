@@ -117,6 +117,8 @@ class LineageChange:
     donor: PeerId | None = None
     has_arrived: dict[int, bool] = field(default_factory=dict)
     """For each fragment that has begun to move, whether it has reached its donor's head."""
+    judged: set[int] = field(default_factory=set)
+    """The fragments whose records the donor has shown."""
     is_given_up: bool = False
     """Whether the node is returning to the old model."""
 
@@ -422,16 +424,19 @@ class CoreState:
 
     def may_follow(self, peer: PeerId) -> bool:
         """Whether the peer's heads are worth asking for. The strategy judges what it offers."""
-        is_allowed = self.cooled_down(peer) and self.end.sealed_by in (None, peer)
-        return is_allowed and not self._would_reopen(peer)
-
-    def _would_reopen(self, peer: PeerId) -> bool:
-        """Whether the peer still trains, although we hold a sound and confirmed final model. Its
-        lineage may replace ours only once it has reached the end too."""
-        if not self.is_confirmed or any(register.distrusted for register in self.registers):
+        if not self.cooled_down(peer) or self.end.sealed_by not in (None, peer):
             return False
-        member = self.membership.members.get(peer)
-        return not (member and member.heartbeat and member.heartbeat.is_ending)
+        member = self.membership.members.get(peer) if self.is_ending else None
+        heads = member.heartbeat.heads if member and member.heartbeat else ()
+        return not (heads and self.would_reopen(min(head.tokens_total for head in heads)))
+
+    def would_reopen(self, tokens_total: int) -> bool:
+        """Whether a lineage of so many tokens would take a sound, confirmed model below the end.
+        Such a lineage may replace ours only once it has been trained to the end too."""
+        if self.config.gossip or (self.orders and self.orders.has_finish):
+            return False  # The end does not depend on the lineage.
+        is_short = tokens_total < (self.end_tokens or 0)
+        return is_short and self.is_confirmed and not any(r.distrusted for r in self.registers)
 
     def may_ask(self, peer: PeerId) -> bool:
         return self.may_follow(peer) and self.unhelpful.over(peer, self.now)

@@ -82,7 +82,7 @@ class Evaluator:
     def has_new_model(self) -> bool:
         """Whether a model without a score is held, and the core has learnt of its merges."""
         states = self._unscored()
-        if not states or self._node.condition is Condition.FINISHING:
+        if not states or self._node.state.change or self._node.condition is Condition.FINISHING:
             return False
         if self._average and not self._average.can_add(states):
             return False

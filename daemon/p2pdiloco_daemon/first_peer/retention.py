@@ -76,7 +76,8 @@ class CheckpointRetention:
         """Returns the current model, if each fragment has a merge whose record the core knows."""
         checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
         heads = [records[-1] for _, records in checkpoint if records]
-        if self._node.going_back or len(heads) < len(self._node.registers):
+        is_mixed = self._node.going_back or self._node.change
+        if is_mixed or len(heads) < len(self._node.registers):
             return None
         kept = KeptState(
             targets=tuple(Target(head.version, head.digest) for head in heads),

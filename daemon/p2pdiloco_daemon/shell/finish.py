@@ -95,6 +95,7 @@ async def final_model_saved(shell: NodeShell) -> None:
         ]
         unsaved = await storage.disk.run(_unsaved, storage.store, held)
         if not unsaved:
+            await _drop_old_model(shell)
             return
         if num_tries == 1:
             logger.warning(
@@ -108,6 +109,14 @@ async def final_model_saved(shell: NodeShell) -> None:
             chain = shell.node.state.registers[state.fragment].chain
             if chain and shell.finished.is_set() and storage.replica.state(state.fragment) is state:
                 storage.load(state, tuple(chain.records), following=(), before=None)
+
+
+async def _drop_old_model(shell: NodeShell) -> None:
+    """Drops a fallback that has stayed because the final model could not be written."""
+    async with shell.storage.fallback_lock:
+        if shell.finished.is_set():
+            with logging_store_errors():
+                await shell.storage.disk.run(shell.storage.fallback.drop)
 
 
 async def _is_undelivered(shell: NodeShell) -> bool:
@@ -127,7 +136,8 @@ def _first_peer_has_it(shell: NodeShell) -> bool:
     state = shell.node.state
     first_peer = state.membership.members.get(state.config.genesis_donors[0])
     heartbeat = first_peer.heartbeat if first_peer else None
-    return bool(heartbeat and heartbeat.is_drained and heartbeat.heads == state.heads)
+    has_it = heartbeat is not None and heartbeat.is_drained and heartbeat.heads == state.heads
+    return has_it and state.is_agreed  # The core notes the agreement only at its next beat.
 
 
 def _owner_lacks_it(directory: Path, is_final: bool) -> str:

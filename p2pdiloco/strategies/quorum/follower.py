@@ -186,6 +186,7 @@ class Follower(StateFetcher):
         if self._forked(register, event.records) or self._lacks_snapshot(register, event):
             self._fetch(register, event.peer, max(0, register.version - RECORDS_KEPT))
             return
+        self.changes.records_fetched(register, event.peer)
         admitted = self._admitted(register, event)
         if admitted is not None:
             self._plan(register, replace(event, records=admitted))

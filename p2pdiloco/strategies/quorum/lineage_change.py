@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco.protocol.register import PendingCatchUp
+from p2pdiloco.protocol.register import PendingCatchUp, RevertCause
 from p2pdiloco.protocol.state import LineageChange
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -29,7 +29,7 @@ class LineageChanges:
         self,
         node: QuorumState,
         fallback: SharedFallback,
-        revert: Callable[[QuorumRegister, int, str], None],
+        revert: Callable[[QuorumRegister, int, str, RevertCause], None],
     ) -> None:
         self._node = node
         self._fallback = fallback
@@ -57,6 +57,11 @@ class LineageChanges:
         if self._node.change:
             self._node.change.has_arrived[register.index] = True
 
+    def records_fetched(self, register: QuorumRegister, donor: PeerId) -> None:
+        change = self._node.change
+        if change and donor == change.donor:
+            change.judged.add(register.index)
+
     def poll(self) -> None:
         """Ends the change once the model is whole, or gives it up."""
         node = self._node
@@ -66,43 +71,53 @@ class LineageChanges:
         lacking = (r for r in node.registers if not change.has_arrived.get(r.index))
         if any(r.pursuit or r.revert or node.better_heads(r) for r in lacking):
             change.active_at = node.now
-        elif not (self._can_return(change) and self._is_partial(change)):
-            node.change = None
-            self._fallback.release(self)
-        elif node.trial.fragments or any(r.pursuit or r.revert for r in node.registers):
+        elif not (self._needs_whole_model(change) and self._is_partial(change)):
+            self._end()
+        elif self._may_still_complete():
             change.active_at = node.now
         elif node.now > change.active_at + DONOR_S * node.membership.slowness:
             self._give_up(change)
 
-    def _can_return(self, change: LineageChange) -> bool:
+    def _needs_whole_model(self, change: LineageChange) -> bool:
         node = self._node
-        is_allowed = node.is_ending and change.epoch == node.epoch
-        return is_allowed and self._fallback.is_kept and not change.is_given_up
+        return node.is_ending and change.epoch == node.epoch and not change.is_given_up
+
+    def _may_still_complete(self) -> bool:
+        node = self._node
+        is_moving = any(r.pursuit or r.revert for r in node.registers)
+        return is_moving or bool(node.trial.fragments or node.end.sealed_by)
 
     def _is_partial(self, change: LineageChange) -> bool:
-        has_broken_off = not all(change.has_arrived.values())
-        return has_broken_off or bool(change.donor and self._lacks_fragments_of(change.donor))
-
-    def _lacks_fragments_of(self, donor: PeerId) -> bool:
-        """Whether the donor's model has a fragment that was to replace ours. What a live donor has
-        and we do not fetch is refused, unless it is sealed."""
+        """Whether a replay has broken off, or the donor has a fragment that was to replace ours."""
         node = self._node
-        member = node.membership.members.get(donor)
-        heartbeat = member.heartbeat if member else None
-        if heartbeat is None or (node.is_alive(donor) and node.end.sealed_by != donor):
+        if not all(change.has_arrived.values()):
+            return True
+        donor = node.membership.members.get(node.end.sealed_by or change.donor or node.me)
+        if donor is None or donor.heartbeat is None:
             return False
-        if heartbeat.is_sealed and donor in node.config.genesis_donors[:1]:
-            return heartbeat.heads != node.heads
-        heads = zip(node.registers, heartbeat.heads, strict=True)
-        return any(register.gains_from_head(head) for register, head in heads)
+        if donor.heartbeat.is_sealed and donor.peer in node.config.genesis_donors[:1]:
+            return donor.heartbeat.heads != node.heads
+        heads = zip(node.registers, donor.heartbeat.heads, strict=True)
+        better = {register.index for register, head in heads if register.gains_from_head(head)}
+        if node.is_alive(donor.peer):  # What it has shown, and we do not fetch, is refused.
+            better -= change.judged | change.has_arrived.keys()
+        return bool(better)
+
+    def _end(self) -> None:
+        self._node.change = None
+        self._fallback.release(self)
 
     def _give_up(self, change: LineageChange) -> None:
         node = self._node
+        if not self._fallback.is_kept:
+            node.note(f"{GIVEN_UP}, and this node could not keep its old one")
+            self._end()
+            return
         change.is_given_up = True
         for register, digest in zip(node.registers, self._fallback.digests, strict=True):
             if register.chain and register.chain.digest != digest:
                 change.has_arrived[register.index] = False
-                self._revert(register, 1, GIVEN_UP)
+                self._revert(register, 1, GIVEN_UP, RevertCause.FINAL_MODEL)
 
 
 def _leaves_head(chain: Chain, pursuit: PendingCatchUp) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.register import RevertCause
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
@@ -61,9 +62,10 @@ def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement
     if records is None:
         return Refuse("its lineage does not match the owner's orders")
 
-    # 2. The bootstrap peer's seal.
-    if node.end.sealed_by not in (None, offer.peer):
-        return Refuse("the run has ended with the bootstrap peer's model")
+    # 2. The bootstrap peer's seal, and the end of the run.
+    objection = _objection_at_the_end(node, replace(offer, records=records))
+    if objection:
+        return Refuse(objection)
 
     # 3. Proof that a member is faulty, which does not count against a sealed model.
     if not node.end.sealed_by:
@@ -88,6 +90,20 @@ def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement
 
     # 6. The held-out loss, for unwitnessed work that is worth a trial.
     return _judge_unwitnessed(node, records, work, is_rivals=rivals.on_trial is not None)
+
+
+def _objection_at_the_end(node: QuorumState, offer: RecordsFetched) -> str:
+    """Returns why a node that has ended must not follow the offer; "" if it may."""
+    if node.end.sealed_by == offer.peer:
+        return ""
+    if node.end.sealed_by:
+        return "the run has ended with the bootstrap peer's model"
+    revert = node.registers[offer.fragment].revert
+    if revert and revert.cause is RevertCause.FINAL_MODEL and offer.peer != node.me:
+        return "this node is returning to its own model"
+    if offer.records and node.would_reopen(offer.records[-1].tokens_total):
+        return "its lineage has not reached the end of the run"
+    return ""
 
 
 def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:

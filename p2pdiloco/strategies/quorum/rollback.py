@@ -64,7 +64,8 @@ class Rollbacks:
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
             if is_heavier and not (register.pursuit or register.revert):
-                self.begin(register, 1, "the run has ended with another model")
+                why = "the run has ended with another model"
+                self.begin(register, 1, why, RevertCause.FINAL_MODEL)
 
     def begin(
         self,

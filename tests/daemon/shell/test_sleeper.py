@@ -8,10 +8,13 @@ from machines import NEVER_S, finished, start
 from tiny_run import Swarm, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from p2pdiloco.errors import StoreError
+from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.storage.replay import saved_heads
 
 SLOW_BYTES_PER_S = 4000
 POLL_S = 0.25
+SHORT_RUN = new_run(end={"tokens": 12 * new_run().sync.inner_steps * TOKENS_PER_STEP})
 
 
 def held(swarm: Swarm, name: str) -> list[str]:
@@ -80,5 +83,26 @@ def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: s
         assert held(swarm, "anna") == exported(swarm, "anna") == sealed
         assert swarm.nodes["anna"].node.ending.is_final
 
-    steps = 12 * new_run().sync.inner_steps
-    play_swarm(tmp_path, scenario, new_run(end={"tokens": steps * TOKENS_PER_STEP}))
+    play_swarm(tmp_path, scenario, SHORT_RUN)
+
+
+def test_a_disk_that_fills_during_the_change_keeps_the_old_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise StoreError("the disk is full")
+
+    async def scenario(swarm: Swarm) -> None:
+        await end_apart(swarm)
+        old = held(swarm, "anna")
+        await fetch_a_part(swarm)
+        with monkeypatch.context() as full_disk:
+            full_disk.setattr(swarm.nodes["anna"].storage.store, "_write", refuse)
+            await swarm.train(10)
+            await finished(swarm, "anna")
+            assert held(swarm, "anna") == held(swarm, "first")
+            assert exported(swarm, "anna") == old
+        await final_model_saved(swarm.nodes["anna"].shell)
+        assert exported(swarm, "anna") == held(swarm, "first")
+
+    play_swarm(tmp_path, scenario, SHORT_RUN)

@@ -172,13 +172,17 @@ def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
 def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: bool) -> None:
-    script = ending(B)
-    finishes_after_s(script, **({"bert": DONE} if is_confirmed else {}))
-    script.beat(C)
-    assert script.node.state.may_follow(C) != is_confirmed
+    script = protocol_4(B, version=1)
+    state = script.node.state
+    script.do(events.OrdersFound(tuple(issue(END))))
+    agreeing = {"bert": DONE | {"heads": state.heads}} if is_confirmed else {}
+    finishes_after_s(script, **agreeing)
+    short = tuple(head._replace(tokens_total=END.end_tokens - 1) for head in state.heads)
+    script.beat(C, is_ending=True, heads=short)
+    assert state.may_follow(C) != is_confirmed
     script.wait(1.0)
-    script.beat(C, is_ending=True)
-    assert script.node.state.may_follow(C)
+    script.beat(C, heads=state.heads)
+    assert state.may_follow(C)
 
 
 def test_the_architecture_shows_every_transition() -> None:

@@ -102,7 +102,7 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
     if _rank(best) > _rank(own):
         which = "the final one" if best.is_final else "a newer one"
         advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
-    elif own.is_at_end and not run.peer(Need.FIRST_PEER):
+    elif own.has_finished and not run.peer(Need.FIRST_PEER):
         return (
             f"this may not be the final model of the run ({own.words}), because no other machine "
             f"has confirmed it. {how_to_confirm(source.directory, source.is_running)}"

@@ -12,14 +12,17 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 DEADLINE_S = 600.0
 """The longest wait for a whole model. The evaluation has a deadline of its own."""
 POLL_S = 0.05
+DROP_RETRY_S = 5.0
 
 
 class Checks:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = shell.storage
+        self._num_kept = 0
 
     async def keep_fallback(self) -> None:
+        self._num_kept += 1
         async with self._storage.fallback_lock:
             try:
                 await self._storage.disk.run(self._storage.fallback.keep, await self._model())
@@ -30,9 +33,24 @@ class Checks:
                 self._shell.post(events.FallbackKept())
 
     async def drop_fallback(self) -> None:
-        async with self._storage.fallback_lock:
-            with logging_store_errors():
-                await self._storage.disk.run(self._storage.fallback.drop)
+        """Drops the fallback once it is not needed, unless a newer one has replaced it by then."""
+        num_kept = self._num_kept
+        while num_kept == self._num_kept:
+            async with self._storage.fallback_lock:
+                if not await self._is_only_whole_model():
+                    with logging_store_errors():
+                        await self._storage.disk.run(self._storage.fallback.drop)
+                    return
+            await asyncio.sleep(DROP_RETRY_S)
+
+    async def _is_only_whole_model(self) -> bool:
+        """Whether the run has ended, and the disk fails to take the fallback's successor. No
+        further training would then mend the mix of both that is in the logs."""
+        if not self._shell.node.state.is_ending:
+            return False
+        self._storage.flush()
+        await self._storage.disk.run(lambda: None)  # The writes are queued before this.
+        return bool(self._storage.disk.error)
 
     async def score(self) -> None:
         try:
