@@ -18,6 +18,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
     from hivemind.p2p import PeerID
 
+from p2pdiloco.display import short_id
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.dialer import TUNNEL
@@ -56,7 +57,7 @@ class BootstrapStatus:
         return not (self.connected or self.reasons)
 
     def sentence(self) -> str:
-        who = f"{'relay' if self.is_relay else 'bootstrap peer'} {self.peer}"
+        who = f"{'relay' if self.is_relay else 'bootstrap peer'} …{short_id(self.peer)}"
         if self.connected:
             return f"connected to {who}"
         tried = ", ".join(f"{address}: {why}" for address, why in self.reasons) or "not tried yet"
@@ -188,7 +189,7 @@ def _reasons(error: str, addresses: Iterable[str], before: Mapping[str, str]) ->
     for address in addresses:
         why = reported.get(address) or error.splitlines()[0]
         if why == "dial backoff":
-            why = before.get(address, why)
+            why = before.get(address, "the last attempt failed")
         reasons[address] = why.rpartition("connect: ")[2]
     if TUNNEL in reported:
         reasons[TUNNEL] = reported[TUNNEL]

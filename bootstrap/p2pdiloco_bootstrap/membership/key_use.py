@@ -35,6 +35,16 @@ def session_in(field: object) -> Session | None:
     return None
 
 
+def advice_on_twin(*, is_member: bool) -> str:
+    """Returns the advice for a peer that stays although another machine uses its key."""
+    if not is_member:
+        return "Stop one of the two with Ctrl-C. Invites name this key, so it cannot be replaced."
+    return (
+        "This node started first and continues. The other one stops, and prints the command that "
+        "gives it a key of its own."
+    )
+
+
 class KeyUse:
     """What a process knows of twins, the other processes with its key. It outlives a p2pd."""
 

@@ -171,7 +171,10 @@ class Evaluator:
         try:
             await self._score((), score, wanted)
         except Expected as error:
-            self._report_comparison_failure(reason_of(error))
+            if self._is_put_off(error):
+                logger.info("the evaluation is put off: %s", error)
+            else:
+                self._report_comparison_failure(reason_of(error))
 
     async def evaluate_model(self, score: Score, sample_share: float) -> None:
         """Adds the held model to the curve."""
@@ -366,9 +369,12 @@ class Evaluator:
             self._scores = self._scores.model_copy(update={"base": None})
             await self.evaluate_base(score, sample_share)
 
+    def _is_put_off(self, error: Exception) -> bool:
+        return isinstance(error, GaveWay) and not self._is_finished
+
     def _fail(self, states: Sequence[FragmentState], error: Exception) -> None:
         reason = reason_of(error)
-        if isinstance(error, GaveWay) and not self._is_finished:
+        if self._is_put_off(error):
             logger.info("the evaluation is put off: %s", reason)
         elif self._is_scored(states):  # only the samples were missing
             self._compared = _digests(states)

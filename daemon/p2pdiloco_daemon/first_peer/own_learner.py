@@ -19,7 +19,15 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.first_peer import scoring
 from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions, ScorerHangs
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.lending import BEAT_S, BUSY, FAILING, READY, SAMPLE_SHARE, Request
+from p2pdiloco_daemon.learner.lending import (
+    BEAT_S,
+    BUSY,
+    FAILING,
+    READY,
+    SAMPLE_SHARE,
+    Request,
+    Stopping,
+)
 from p2pdiloco_daemon.learner.messages import Answers, IncomingScored, Measured
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
@@ -192,6 +200,8 @@ class OwnLearner:
                 assert self._base_answers is not None
                 samples = scoring.samples_of(self._base_answers, await self._answers(anchors))
                 found = found._replace(samples=samples)
+        except GaveWay:
+            raise
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
@@ -221,11 +231,13 @@ class OwnLearner:
         return scored.measured
 
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
-        kinds: list[type[IncomingScored | Refused]] = [IncomingScored, Refused]
+        kinds: list[type[IncomingScored | Refused | Stopping]] = [IncomingScored, Refused, Stopping]
         async with scoring.weights_file(self._directory, anchors) as weights:
             reply = await self._reply_to(request, kinds, weights.fileno())
         if reply is None:
             raise ConnectionError("this machine's node ended during the evaluation")
+        if isinstance(reply, Stopping):
+            raise GaveWay("this machine's node pauses or leaves")
         if isinstance(reply, Refused):
             raise ConnectionError(f"on this machine, {reply.reason}")
         self._is_busy = True  # the last beat may be older than this evaluation

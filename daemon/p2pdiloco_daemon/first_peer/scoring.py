@@ -57,7 +57,7 @@ HELD_OUT_TASKS = 64
 
 
 class GaveWay(ConnectionError):
-    """The child was ended, because this machine's node has started."""
+    """The evaluation was ended, because this machine's node has started, pauses or leaves."""
 
 
 class NotEnoughMemory(UserError):

@@ -92,6 +92,10 @@ class RoundLeft:
     """float32 [size of the fragment]; a copy, the receiver's own."""
 
 
+class StoppedError(P2PDilocoError):
+    """The learner cannot answer because its node has stopped it, as for a pause or Ctrl-C."""
+
+
 @dataclass(frozen=True, slots=True)
 class Died:
     """The process exited unexpectedly. Snapshots asked for before will not be answered."""
@@ -332,13 +336,19 @@ class Learner(Supervisor[Command, Message]):
         """Evaluates these values, or has them answer prompts. Training resumes from the learner's
         own, and a paused learner answers too. Raises P2PDilocoError."""
         if not self.is_up:
+            self._raise_if_stopped()
             raise P2PDilocoError("the learner is not running")
         command = ScoreIncoming(wants_answers, sample_share)
         scored = await self._transfers.lend(anchors, command)  # the watchdog bounds this
         if not (scored and scored.was_scored):
+            self._raise_if_stopped()
             lack = "gave no answers" if wants_answers else "gave no score"
             raise P2PDilocoError(f"the learner {lack if scored else 'died'}")
         return scored
+
+    def _raise_if_stopped(self) -> None:
+        if self._stopping.is_set():
+            raise StoppedError("the learner is not running, because its node stops")
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
         """Sends checked, packed episodes of an RL step. `ShareProcessed` follows once they are used

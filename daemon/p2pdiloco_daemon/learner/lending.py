@@ -11,6 +11,7 @@ import socket
 import struct
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
@@ -19,7 +20,7 @@ import numpy as np
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs
 from p2pdiloco_daemon.learner.handshake import Refused
-from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.learner.learner import Learner, StoppedError
 from p2pdiloco_daemon.learner.listener import listening
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
@@ -39,13 +40,18 @@ class Request(bytes, Enum):
     WATCH = b"w"
     """Answered by the learner's state in every beat, until the caller hangs up."""
     SCORE = b"s"
-    """Answered by `IncomingScored` or `Refused`, like `ANSWERS`."""
+    """Answered by `IncomingScored`, `Refused` or `Stopping`, like `ANSWERS`."""
     ANSWERS = b"a"
     SCORE_PART = b"p"
     """Like `SCORE`, and followed by the part of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
     """Answered by the learner's `Costs`. A node of 0.5.0 or earlier hangs up instead, and does not
     know `SCORE_PART` either."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stopping:
+    """The node gives no score because it pauses or leaves, which is no failure."""
 
 
 class Lender:
@@ -115,6 +121,8 @@ class Lender:
             anchors = mapped_anchors(fd, self.learner.sizes)
             wants_answers = Request(request[:1]) is Request.ANSWERS
             return pack(await self.learner.examine(anchors, wants_answers, _sample_share(request)))
+        except StoppedError:
+            return pack(Stopping())
         except (P2PDilocoError, ValueError, struct.error) as error:
             return pack(Refused(str(error)))
         finally:

@@ -190,6 +190,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         node.reporter.stopping = True
         for task in background:
             task.cancel()
+        if not control.must_stop:  # Otherwise the controller has said why, as for a pause.
+            logger.info("leaving", extra=ESSENTIAL)
         await _leave(shell, learner, rollouts, owner)
         shell.save()
 
@@ -310,7 +312,6 @@ def _say_with_loss(context: NodeContext, words: str) -> None:
 async def _leave(
     shell: NodeShell, learner: Learner, rollouts: Rollouts | None, owner: asyncio.Task[None]
 ) -> None:
-    logger.info("leaving", extra=ESSENTIAL)
     async with asyncio.TaskGroup() as stops:
         stops.create_task(learner.stop())
         if rollouts:

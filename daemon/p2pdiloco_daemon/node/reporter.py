@@ -110,7 +110,8 @@ class Reporter:
 
     def measure(self) -> None:
         members = self.node.state.membership.members.values()
-        self._names = {short_id(member.peer): self._name_of(member) for member in members}
+        names = {short_id(member.peer): self._name_of(member) for member in members}
+        self._names = names | {short_id(self.node.state.me): self.node.state.config.name}
         registers, now = self.node.state.registers, self.now()
         is_current = all(
             r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
@@ -244,6 +245,7 @@ class Reporter:
             refusal=facts.refusal and self.with_names(facts.refusal),
             hears_anybody=bool(heard),
             hears_first_peer=any(map(self._observes, heard)),
+            has_first_peer_left=any(m.left and self._observes(m) for m in members),
             silent_names=[name_and_id(m.peer, m.name) for m in others if not m.alive(state.now)],
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),

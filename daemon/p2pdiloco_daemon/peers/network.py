@@ -24,10 +24,8 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.streams import new_session
 from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
-from p2pdiloco_bootstrap.membership.key_use import KeyUse
-from p2pdiloco_daemon.status.diagnosis import advice_on_twin
-from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_bootstrap.membership.key_use import KeyUse, advice_on_twin
+from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 HEALTHY_S = 60.0
 """A p2pd that ran for this long resets the restart backoff."""
@@ -277,7 +275,7 @@ class Network:
         elif twin.token != self._told_twin:
             self._told_twin = twin.token
             advice = advice_on_twin(is_member=self.new_key_advice is not None)
-            logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: Cause.KEY_IN_USE})
+            logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: "key_in_use"})
 
     def _replace_unfit_host(self) -> None:
         current = self._current

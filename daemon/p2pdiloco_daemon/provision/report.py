@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause
+from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter, showing
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 logger = logging.getLogger(__name__)
 

@@ -14,6 +14,7 @@ from p2pdiloco.planning.gain import GainEstimate, remedies
 from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.libp2p.reach import RELAYED_ADVICE
+from p2pdiloco_bootstrap.membership.key_use import advice_on_twin
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
@@ -101,6 +102,7 @@ class Facts:
     hears_anybody: bool = False
     hears_first_peer: bool = False
     """These two go by heartbeats, because a connection outlasts the peer at its end."""
+    has_first_peer_left: bool = False
     num_ready: int = 0
     num_unready: int = 0
     num_silent: int = 0
@@ -140,16 +142,6 @@ def diagnose(facts: Facts) -> Diagnosis:
     if facts.num_dependents and foremost.cause in _SERVING and foremost in shown:
         shown[shown.index(foremost)] = replace(foremost, advice=_on_dependents(facts))
     return Diagnosis(foremost.cause.state, shown)
-
-
-def advice_on_twin(*, is_member: bool) -> str:
-    """Returns the advice for a peer that stays although another machine uses its key."""
-    if not is_member:
-        return "Stop one of the two with Ctrl-C. Invites name this key, so it cannot be replaced."
-    return (
-        "This node started first and continues. The other one stops, and prints the command that "
-        "gives it a key of its own."
-    )
 
 
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
@@ -469,6 +461,8 @@ def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
         return silence, "The others may be offline, or this machine's network may have failed."
     if not facts.has_network:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
+    if facts.has_first_peer_left and not facts.num_silent:
+        return "The bootstrap peer has said goodbye.", "Ask the owner when it will be back."
     return (
         f"The peers through which it was connected do not answer. {_as_sentence(reason)}",
         "Ask the owner if the bootstrap peer runs, and check this machine's internet connection.",

@@ -8,9 +8,6 @@ from p2pdiloco_daemon.status.states import NodeState
 
 Tone = Literal["good", "busy", "idle", "warn", "bad"]
 
-REPORTED_CAUSE = "reported_cause"
-"""The key in a warning's `extra` for the `Cause` that it reports in full, with the advice."""
-
 
 class Cause(Enum):
     """Each has its name in JSON, a label, a tone, and a state unless the node's is unchanged."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -10,14 +11,14 @@ from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause, Finding
+from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.view import Member, NodeState, Status
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import LiveBar, live_line
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 POLL_S = 1.0
 LOG_EVERY_S = 30.0
@@ -65,14 +66,16 @@ class ProblemLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         cause = getattr(record, REPORTED_CAUSE, None)
         if cause:
-            self._known_until[cause] = self._num_looks + REPEAT_LOOKS
+            self._known_until[Cause(cause)] = self._num_looks + REPEAT_LOOKS
         elif record.name != logger.name:
             with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
                 self._warnings.append(record.getMessage().lower())
 
     def _new_detail(self, finding: Finding) -> str:
-        words = finding.detail.lower().rstrip(".")
-        return "" if any(words in each for each in tuple(self._warnings)) else finding.detail
+        """Returns the sentences of the detail that no recent warning has had."""
+        said = "\n".join(tuple(self._warnings))
+        sentences = re.split(r"(?<=\.) ", finding.detail)
+        return " ".join(each for each in sentences if each.lower().rstrip(".") not in said)
 
     def look(self, status: Status) -> None:
         self._num_looks += 1

@@ -15,6 +15,9 @@ _ESSENTIAL_KEY = "is_essential"
 ESSENTIAL = {_ESSENTIAL_KEY: True}
 """Pass it as a log record's `extra` to show the record in brief output, although no warning."""
 
+REPORTED_CAUSE = "reported_cause"
+"""The key in a warning's `extra` for the status's `Cause`, or its name, that it reports in full."""
+
 _is_brief = False
 
 

@@ -52,6 +52,7 @@ class Run:
                 config=SimpleNamespace(features=features_of(9, "0.5")),
                 end_tokens=None,
                 awaits_start=False,
+                change=None,
                 end=SimpleNamespace(is_drained=False),
                 faulty={},
                 epoch=0,

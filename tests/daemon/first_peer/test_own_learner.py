@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace as Stub
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from p2pdiloco_daemon.first_peer import own_learner, scoring
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner import lending
+from p2pdiloco_daemon.learner.learner import StoppedError
 from p2pdiloco_daemon.learner.lending import SAMPLE_SHARE, Lender, Request
 from p2pdiloco_daemon.learner.local_evaluations import LocalEvaluations
 from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
@@ -267,3 +269,14 @@ def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.Mo
     monkeypatch.setattr(scoring, "examine", hang)
     play(scene)
     assert patiences == [1, 2]
+
+
+@pytest.mark.parametrize("anchors", [MODEL, []], ids=["model", "base"])
+def test_a_node_that_is_asked_to_stop_has_not_failed(play: Play, anchors: list[Vector]) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node() as lender:
+            lender.learner.examine = AsyncMock(side_effect=StoppedError())
+            with pytest.raises(own_learner.GaveWay, match="pauses or leaves"):
+                await machine.own.examine(anchors, ScoreOptions(base=True))
+
+    play(scene)

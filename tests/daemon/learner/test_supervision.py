@@ -12,7 +12,7 @@ from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions
+from p2pdiloco_daemon.learner.learner import Learner, LearnerOptions, StoppedError
 from p2pdiloco_daemon.learner.messages import Alive
 from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
@@ -49,3 +49,10 @@ def test_after_an_overflow_the_next_learner_avoids_fp16_unless_the_member_insist
     reason = asyncio.run(learner._cause_of_death(child)).reason
     assert learner._start_command().avoids_fp16 == (wanted != "fp16")
     assert ("--precision auto" in reason) == (wanted == "fp16")
+
+
+def test_a_learner_that_was_stopped_has_not_died(learner_with: Callable[..., Learner]) -> None:
+    learner = learner_with()
+    learner._stopping.set()
+    with pytest.raises(StoppedError):
+        asyncio.run(learner.examine([], wants_answers=False))

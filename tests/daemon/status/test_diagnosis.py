@@ -278,3 +278,9 @@ def test_the_words_of_an_error_decide_nothing() -> None:
         death = Death("'out of memory.txt' is missing", may_lack_memory=lacks_memory)
         [finding] = diagnose(replace(facts_of("swarm"), learner_death=death)).findings
         assert ("more memory" in finding.advice) is lacks_memory
+
+
+def test_an_owner_that_has_said_goodbye_is_no_fault_of_the_connection() -> None:
+    [finding] = diagnose(replace(facts_of("alone", "offline"), has_first_peer_left=True)).findings
+    assert finding.detail == "The bootstrap peer has said goodbye."
+    assert "internet" not in finding.advice

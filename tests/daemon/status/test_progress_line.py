@@ -13,7 +13,7 @@ from rich.console import Console
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.status import progress_line, view, whole_run
-from p2pdiloco_daemon.status.findings import REPORTED_CAUSE, Cause, Finding
+from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import (
     PROBLEM_LOOKS,
@@ -23,6 +23,7 @@ from p2pdiloco_daemon.status.progress_line import (
     send_losses,
     show_progress,
 )
+from p2pdiloco_daemon.system.terminal import REPORTED_CAUSE
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.status.test_view import status
 
