@@ -28,7 +28,7 @@ import torch
 from benchmarks.finetuning import banking
 from benchmarks.finetuning.real_clock_job import Workload
 from benchmarks.harness.daemons import BootstrapProcess, Daemon, NodeProcess
-from benchmarks.harness.launchers import Forked
+from benchmarks.harness.launchers import Executed, Forked
 from benchmarks.harness.reporting import RESULTS, table, write
 from benchmarks.lab import Lab, Rate, open_lab
 from benchmarks.links.options import working_directory
@@ -83,7 +83,8 @@ class Night:
     def command(self, *words: str) -> str:
         """Runs a command to its end, and returns its output."""
         (self._work / "command.log").unlink(missing_ok=True)
-        process = Daemon(self._work / "command", words, self._hosts["owner"])
+        launcher = Executed(is_supervised=False)
+        process = Daemon(self._work / "command", words, self._hosts["owner"], launcher)
         self._stack.callback(process.end)
         wait_for_exit(process)
         return process.words()
