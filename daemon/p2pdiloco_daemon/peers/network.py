@@ -275,7 +275,7 @@ class Network:
         elif twin.token != self._told_twin:
             self._told_twin = twin.token
             advice = advice_on_twin(is_member=self.new_key_advice is not None)
-            logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: "key_in_use"})
+            logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: "KEY_IN_USE"})
 
     def _replace_unfit_host(self) -> None:
         current = self._current

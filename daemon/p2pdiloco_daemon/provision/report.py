@@ -56,7 +56,7 @@ class ProvisionReport:
     def set_problem(self, problem: str | None, cause: Exception | None = None) -> None:
         self.lacks_room = is_disk_full(cause)
         if problem and problem != self.files.problem:
-            logger.warning("%s", problem, extra={REPORTED_CAUSE: Cause.FILE_UNAVAILABLE})
+            logger.warning("%s", problem, extra={REPORTED_CAUSE: Cause.FILE_UNAVAILABLE.name})
         self.files = replace(self.files, problem=problem)
 
     def set_data_source(self, source: str) -> None:

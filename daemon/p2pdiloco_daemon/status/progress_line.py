@@ -66,7 +66,7 @@ class ProblemLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         cause = getattr(record, REPORTED_CAUSE, None)
         if cause:
-            self._known_until[Cause(cause)] = self._num_looks + REPEAT_LOOKS
+            self._known_until[Cause[cause]] = self._num_looks + REPEAT_LOOKS
         elif record.name != logger.name:
             with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
                 self._warnings.append(record.getMessage().lower())

@@ -16,7 +16,7 @@ ESSENTIAL = {_ESSENTIAL_KEY: True}
 """Pass it as a log record's `extra` to show the record in brief output, although no warning."""
 
 REPORTED_CAUSE = "reported_cause"
-"""The key in a warning's `extra` for the status's `Cause`, or its name, that it reports in full."""
+"""The key in a warning's `extra` for the name of the status's `Cause` that it reports in full."""
 
 _is_brief = False
 

@@ -174,7 +174,7 @@ def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureF
     source = logging.getLogger(__name__)
     problems = ProblemLog()
     with problems.listening():
-        source.warning("a twin", extra={REPORTED_CAUSE: Cause.KEY_IN_USE})
+        source.warning("a twin", extra={REPORTED_CAUSE: "KEY_IN_USE"})
         source.warning("cannot use it")
         for _ in range(PROBLEM_LOOKS):
             problems.look(Mock(findings=findings))
