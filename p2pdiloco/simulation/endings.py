@@ -54,11 +54,12 @@ class Endings:
             return
         tokens_to_come = (
             register.pursuit.lineage[-1].tokens_total
-            if register.pursuit and register.pursuit.lineage
+            if register.pursuit and register.pursuit.lineage and register.pursuit.catch_up.snapshot
             else head.tokens_total
             for register, head in zip(state.registers, state.heads, strict=True)
         )
-        if min(tokens_to_come) >= state.end_tokens:
+        has_just_begun = state.change is not None  # The same event may begin the next change.
+        if not has_just_begun and min(tokens_to_come) >= state.end_tokens:
             self._hold(state.me, "it takes its own replay for an extension of the run")
 
     def check_claims(self) -> None:

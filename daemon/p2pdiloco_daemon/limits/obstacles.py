@@ -112,8 +112,7 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None and error not in seen:
         yield error
         seen.append(error)
-        # An error that was raised again from itself keeps its first cause only as its context.
-        error = error.__context__ if error.__cause__ is error else error.__cause__
+        error = error.__cause__
 
 
 def _printable(text: str) -> str:

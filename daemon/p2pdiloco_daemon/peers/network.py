@@ -67,10 +67,8 @@ def reason_of(error: UserError | OSError) -> str:
     return str(error) or type(error).__name__
 
 
-def first_start_failed(error: UserError | OSError) -> UserError | NetworkError:
+def first_start_failed(error: OSError) -> NetworkError:
     """Returns the error to raise if the first host fails to start, which is not retried."""
-    if isinstance(error, UserError):
-        return error
     return NetworkError(
         f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
         "has memory left and what ends p2pd there, then start again"
@@ -297,9 +295,11 @@ class Network:
             async with open_host(options) as host:
                 return None if self._is_closing else await self._serve(host, options.may_relay)
         except (UserError, OSError) as error:
-            if not self._opened.is_set():
-                raise first_start_failed(error) from error
-            return reason_of(error)
+            if self._opened.is_set():
+                return reason_of(error)
+            if isinstance(error, UserError):
+                raise
+            raise first_start_failed(error) from error
 
     async def _serve(self, host: Host, may_relay: bool) -> str | None:
         async with asyncio.TaskGroup() as tasks:

@@ -12,7 +12,8 @@ ACTION_HEADER = "X-P2PDiloco"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
     cause: str
-    """"asked", "hours", "battery", "traffic" or "memory"."""
+    """"asked", "hours", "battery", "traffic" or "memory". It is "disk", "free_memory" or "port"
+    while the node lacks that to start again."""
     until: float | None
     """Unix seconds; None if no time is known."""
     sentence: str

@@ -12,13 +12,14 @@ attestation would vouch for it.
 
 import enum
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.planning.evaluation import check_period_s
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import ScoreModel
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
@@ -112,7 +113,7 @@ class ModelCheck:
         """Tells the peers, and for a flaw the user, of work that was refused without a trial."""
         self._trial.refuses_until = self.node.now + REFUSED_S
         if work.flaw:
-            self._show_refusal(f"the unwitnessed work of invite {work.invite[:8]}", work.flaw)
+            self._show_refusal(self._name_work([work.invite]), work.flaw)
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Whether not to ask for an announced head, whose records would only have to wait."""
@@ -396,8 +397,18 @@ class ModelCheck:
 
     @property
     def _work(self) -> str:
-        invites = " and ".join(invite[:8] for invite in self._progress.makers)
-        return f"the unwitnessed work of invite {invites}"
+        return self._name_work(self._progress.makers)
+
+    def _name_work(self, invites: Sequence[str]) -> str:
+        return f"the unwitnessed work of {' and '.join(map(self._name_maker, invites))}"
+
+    def _name_maker(self, invite: str) -> str:
+        """Names the invite's member, or the invite if it has several or none that we know."""
+        node = self.node
+        members = [m for m in node.membership.members.values() if node.invite_of(m.peer) == invite]
+        if len(members) == 1:
+            return name_and_id(members[0].peer, members[0].name)
+        return f"invite {invite[:8]}"
 
     def _go_back(self) -> None:
         for register in self._on_trial:

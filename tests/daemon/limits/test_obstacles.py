@@ -135,10 +135,7 @@ def test_a_full_disk_does_not_pause_a_node_that_has_begun(tmp_path: Path, disk: 
 
 def listen_on_a_taken_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        try:
-            check_port_is_free(*taken.getsockname())
-        except UserError as error:
-            raise error from error  # The node's network passes it on in this way.
+        check_port_is_free(*taken.getsockname())
 
 
 @pytest.mark.parametrize(
