@@ -89,7 +89,7 @@ def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement
         return Follow(records)
 
     # 6. The held-out loss, for unwitnessed work that is worth a trial.
-    return _judge_unwitnessed(node, records, work, is_rivals=rivals.on_trial is not None)
+    return _judge_unwitnessed(node, offer, work, is_rivals=rivals.on_trial is not None)
 
 
 def _objection_at_the_end(node: QuorumState, offer: RecordsFetched) -> str:
@@ -100,7 +100,7 @@ def _objection_at_the_end(node: QuorumState, offer: RecordsFetched) -> str:
         return "the run has ended with the bootstrap peer's model"
     revert = node.registers[offer.fragment].revert
     if revert and revert.cause is RevertCause.FINAL_MODEL and offer.peer != node.me:
-        return "this node is returning to its own model"
+        return "only the sealed model or this node's old one may replace the fragment"
     if offer.records and node.would_reopen(offer.records[-1].tokens_total):
         return "its lineage has not reached the end of the run"
     return ""
@@ -122,9 +122,10 @@ def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:
 
 
 def _judge_unwitnessed(
-    node: QuorumState, records: tuple[Record, ...], work: LoneWork, is_rivals: bool
+    node: QuorumState, offer: RecordsFetched, work: LoneWork, is_rivals: bool
 ) -> Judgement:
-    register = node.registers[records[-1].fragment]
+    register = node.registers[offer.fragment]
+    records = offer.records
     usable = tuple(record for record in records if record.version < work.start)
     if work.flaw:
         return Refuse(f"its unwitnessed work is refused: {work.flaw}", usable, work)
@@ -135,7 +136,22 @@ def _judge_unwitnessed(
         return Refuse(reason, usable, work, skips_maker=True)
     if _observes_only_member(node, register, work):
         return Follow(records)
+    if usable and _displaces_more_work(node, offer, usable[-1]):
+        return Follow(usable)
     return Try(records, work)
+
+
+def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Record) -> bool:
+    """Whether a witnessed merge that we can reach outweighs a longer lineage of ours. It is then
+    taken before the trial, or the loss of our work would be blamed on the work after it."""
+    register = node.registers[offer.fragment]
+    chain = register.chain
+    if chain is None or register.revert or register.failures or offer.fragment in node.trial.heads:
+        return False
+    versions = range(offer.records[0].version, witnessed.version + 1)
+    is_reachable = any(s.version in versions for s in lone_work.credible_snapshots(node, offer))
+    is_shorter = offer.records[-1].tokens_total < chain.tokens_total
+    return is_reachable and is_shorter and witnessed.weight > chain.weight
 
 
 def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:

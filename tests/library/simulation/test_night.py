@@ -14,7 +14,7 @@ from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
 
 EXHAUSTIVE = pytest.mark.exhaustive
-ONCE_BROKEN = (80009, 80024, 80033, 80046, 80235, 80450, 80456, 80470)
+ONCE_BROKEN = (80009, 80024, 80033, 80046, 80235, 80450, 80456, 80470, 900097)
 
 
 def evening(
