@@ -184,7 +184,7 @@ class Ending:
         behind = len(witnesses) - len(agreeing) + (0 if node.end.sealed_by else self._num_unheard())
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
-            self.explanation = f"{behind} of the other nodes do not hold the final model yet"
+            self.explanation = f"waiting for {behind} of the other nodes to confirm this model"
         elif self._may_await_partners() and self.missing:
             self._await_partners()
         elif not self.is_final and node.now < self._drained_at + ALONE_S * node.membership.slowness:

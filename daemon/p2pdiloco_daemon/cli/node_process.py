@@ -61,7 +61,7 @@ from p2pdiloco_daemon.storage.directories import STATUS_PORT, is_owners, remembe
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.storage.ownership import refuse_relay
@@ -184,6 +184,11 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
         raise UserError(
             f"there is no node in {arguments.dir}; give its invite: p2pdiloco join INVITE --dir ..."
         )
+    if arguments.new_key and not (arguments.dir / IDENTITY_FILE).exists():
+        raise UserError(
+            f"there is no node in {arguments.dir} whose key --new-key could replace; name the "
+            "copied directory with --dir, or leave out --new-key"
+        )
     refuse_relay(arguments.dir)
 
 
@@ -196,6 +201,8 @@ def _claim_directory(
         if is_in_use(directory):
             print("taking over from the process that serves the final model", flush=True)
         revoke_lease(directory)
+    if arguments.new_key:
+        lock_directory(directory).close()  # A running node is named as such, and not by its port.
     if _insists_on_port(arguments):
         require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
@@ -333,8 +340,9 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
     note_page(directory, inherited.port, pid)
     with suppress(OSError):  # the terminal is gone
         print(
-            f"process {pid} serves the final model in the background, without learner or GPU, "
-            f"until the owner has it or for {hours:g} h ({deadline_words(arguments.serve_until)}); "
+            f"process {pid} serves this model in the background, without learner or GPU, "
+            f"until it and the owner agree on the final one, or "
+            f"for {hours:g} h ({deadline_words(arguments.serve_until)}); "
             f"to stop it: p2pdiloco leave --dir {shlex.quote(str(directory))}",
             flush=True,
         )

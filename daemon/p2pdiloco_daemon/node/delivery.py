@@ -23,8 +23,8 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
 
 SERVING = (
-    "the run is finished, but its owner may lack the final model; this node serves it, without "
-    "training, until the owner's bootstrap peer has it or {}"
+    "this node has finished, but the run's owner was not seen with its model; it stays, without "
+    "training, until it and the owner's bootstrap peer agree on the final model or {}"
 )
 
 logger = logging.getLogger(__name__)

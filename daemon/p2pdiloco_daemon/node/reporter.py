@@ -168,7 +168,12 @@ class Reporter:
         return replace(
             status,
             completion=run_status.completion(
-                self.node, self._rate, self.now(), self.export_command, unit
+                self.node,
+                self._rate,
+                self.now(),
+                self.export_command,
+                unit,
+                is_saved=not self.storage.disk.error,
             ),
             orders=run_status.orders(state, self._label, unit),
             learning_rates=run_status.learning_rates(state, self.spec, is_script),
@@ -229,6 +234,7 @@ class Reporter:
             condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
             is_settled=self.node.is_settled and not state.is_ending,
             ending=self.node.ending.explanation if state.is_ending else "",
+            is_unconfirmed=self.node.ending.is_finished and not self.node.ending.is_final,
             awaited=state.awaited,
             num_fragments_held=sum(r.chain is not None for r in state.registers),
             num_fragments=len(state.registers),

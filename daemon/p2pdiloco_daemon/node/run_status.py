@@ -25,7 +25,12 @@ Label = Callable[[PeerId], str]
 
 
 def completion(
-    node: Node, rate: MergeRate, now: float, export_command: str, unit: str = "token"
+    node: Node,
+    rate: MergeRate,
+    now: float,
+    export_command: str,
+    unit: str = "token",
+    is_saved: bool = True,
 ) -> whole_run.Completion:
     merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
     is_finished = node.ending.is_finished
@@ -39,8 +44,6 @@ def completion(
     elif node.state.is_ending:
         left_s, speed = (0.0 if is_finished else None), None
         words += "" if percent == 100 else "; ended by the owner"
-        if is_finished and not node.ending.is_final:
-            words += "; unconfirmed until this node meets another that has finished"
     elif node.state.awaits_start:
         words += "; the run has not started"
     elif not end:
@@ -60,7 +63,7 @@ def completion(
         left_s=left_s,
         words=words,
         export_command=export_command if is_finished else None,
-        is_final=is_finished and node.ending.is_final,
+        is_final=is_finished and node.ending.is_final and is_saved,
     )
 
 

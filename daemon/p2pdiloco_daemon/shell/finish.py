@@ -80,8 +80,9 @@ async def deliver(shell: NodeShell) -> None:
             command = export_command(shell.storage.store.directory)
             replaced = f"the run's model has replaced this node's own, so export again: {command}"
             shell.tell(replaced, is_essential=True)
-        has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
-        shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
+        else:
+            has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
+            shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
 
 

@@ -55,6 +55,8 @@ class Facts:
     is_settled: bool = False
     awaited: str = ""
     """The core's sentence, while the node is ready and waits for the common start."""
+    is_unconfirmed: bool = False
+    """Whether the node has finished with a model that may not be the final one."""
     ending: str = ""
     num_fragments_held: int = 0
     num_fragments: int = 0
@@ -164,7 +166,17 @@ def _on_dependents(facts: Facts) -> str:
 def _finished(facts: Facts) -> Finding | None:
     if facts.condition is not Condition.FINISHED:
         return None
-    return Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.")
+    finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.")
+    if facts.is_unconfirmed:
+        advice = (
+            "To get the final model, keep this node running until the run's owner or another "
+            "member is online, and export after that."
+        )
+        return replace(finding, label="Unconfirmed", tone="warn", advice=advice)
+    if facts.disk_error:
+        advice = "Keep this node running until it can save. Until then, an export may be older."
+        return replace(finding, tone="warn", advice=advice)
+    return finding
 
 
 def _paused(facts: Facts) -> Finding | None:
@@ -402,8 +414,8 @@ def _slow_uplink(facts: Facts) -> Finding | None:
         "This node only follows the run, because its uploads would slow the others down.",
         f"It can send {8e-6 * facts.uplink:.3g} Mbit/s, and would need "
         f"{8e-6 * facts.needed_uplink:.3g} Mbit/s. It still receives the model.",
-        "Raise its upload limit with `p2pdiloco limit`, stop other uploads, or use a faster "
-        "connection. The node then takes part again by itself.",
+        "Stop other uploads, use a faster connection, or raise the upload limit if you have set "
+        "one with `p2pdiloco limit`. The node then takes part again by itself.",
     )
 
 

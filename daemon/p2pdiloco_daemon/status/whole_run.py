@@ -23,7 +23,7 @@ class Completion:
     export_command: str | None = None
     """Set once the run is finished."""
     is_final: bool = False
-    """Whether the node has finished, and another node has confirmed its model."""
+    """Whether the node has finished with a model that is saved, and confirmed by another node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,6 +12,7 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.key_use import PROOF_LASTS_S, KeyUse, Session
+from p2pdiloco_daemon.cli import main as cli
 from p2pdiloco_daemon.cli.join import own_parser
 from p2pdiloco_daemon.node.admission import open_gate
 from p2pdiloco_daemon.node.new_key import discard_key, new_key_advice
@@ -46,6 +47,13 @@ def test_the_key_stays_unless_a_new_one_would_be_admitted(words: str, tmp_path: 
     with pytest.raises(UserError, match=words):
         discard_key(tmp_path, text, OWNER.empty_log())
     assert admitted_peer(tmp_path, None) == before
+
+
+def test_a_directory_without_a_node_gets_no_new_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert cli.main(["join", invite(), "--new-key", "--dir", str(tmp_path)]) == 2
+    assert "whose key --new-key could replace" in capsys.readouterr().err
 
 
 def test_a_rumour_causes_only_a_look_and_a_proof_a_higher_incarnation() -> None:

@@ -120,6 +120,9 @@ def test_the_end_says_what_it_waits_for_and_then_how_to_export() -> None:
     assert "ended by the owner" in run.text() and "export" not in run.text()
     run.node.state.end.stage = EndStage.FINISHED
     assert run.metrics()['state{state="finished"}'] and "p2pdiloco export" in run.text()
+    assert "To get the final model" in run.text()
+    run.node.state.end.agreed = [head.digest for head in run.node.state.heads]
+    assert "To get the final model" not in run.text()
 
 
 def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
