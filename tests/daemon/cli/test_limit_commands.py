@@ -97,4 +97,4 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     assert parser.parse_args(["join", *handover_options(before)]) == before
     remembered = {"invite", "name", *NAMES}
     untried = {key for key, value in vars(before).items() if value == defaults[key]}
-    assert untried == {*remembered, "handover_fd", "run", "wanted_run", "forget"}
+    assert untried == {*remembered, "handover_fd", "run", "wanted_run", "forget", "new_key"}

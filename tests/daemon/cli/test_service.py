@@ -282,5 +282,5 @@ def test_each_option_of_join_is_kept_or_known_to_need_no_keeping() -> None:
     limits = {"upload", "memory", "threads", "hours", "traffic", "writes", "on_battery"}
     remembered = {"invite", "name", "data", "allow_code", *limits}
     of_one_start = {"run", "dir", "supervisor_fd", "events", "handover_fd", "unless_ended"}
-    of_one_start |= {"wanted_run", "forget", "typed", "serve_until", "verbose"}
+    of_one_start |= {"wanted_run", "forget", "typed", "serve_until", "verbose", "new_key"}
     assert set(vars(joining())) - remembered - of_one_start == set(KEPT)

@@ -14,7 +14,6 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, Costs, TimeAccount
-from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
@@ -313,8 +312,7 @@ def test_only_an_idle_learner_prepares_the_result_and_only_once(
     monkeypatch.setattr(run, "examine", fail)
     run.uses_child = uses_child
     run.node.state.awaits_start = waits_for == "the start"
-    if waits_for == "the end":
-        run.node.state.end.stage = EndStage.COMPARING
+    run.node.state.end.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
     answers, score = ScoreOptions(samples=True), ScoreOptions(base=True)
     expected = {"the start": [answers], "the end": [answers, score], "nothing": []}[waits_for]

@@ -60,7 +60,9 @@ class Run:
             store=SimpleNamespace(scratch=Scratch(None)),
             disk=InlineDisk(),
         )
-        node: Any = SimpleNamespace(registers=[FragmentProgress(0, self.chain)], going_back=set())
+        node: Any = SimpleNamespace(
+            registers=[FragmentProgress(0, self.chain)], going_back=set(), change=None
+        )
         self.retention = CheckpointRetention(self.files, node, self.storage)
 
     def merge(self, *losses: float | None, is_offered: bool = True) -> None:

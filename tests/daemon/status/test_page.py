@@ -26,6 +26,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
+from p2pdiloco_daemon.system.processes.death import Death
 from tests.daemon.node.test_run_status import first_peer
 from tests.daemon.rl.openai.test_routes import Worker, node_page, part
 from tests.daemon.status.test_diagnosis import facts_of
@@ -156,7 +157,8 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#members bdi")).to_have_text(MARKUP)
     expect(page.get_by_role("progressbar", name="Fetching")).to_have_attribute("value", "25")
 
-    told = diagnose(replace(facts_of("swarm", "full"), learner_death=f"it ended; {MARKUP * 20}"))
+    death = Death(f"it ended; {MARKUP * 20}", "the learner process")
+    told = diagnose(replace(facts_of("swarm", "full"), learner_death=death))
     html = shows(page, node, replace(status(), findings=told.findings))
     expect(page.locator("#state")).to_have_text("Disk full")
     expect(page.locator("#advice")).to_contain_text("Free some space on the disk of /node")

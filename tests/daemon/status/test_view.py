@@ -94,7 +94,8 @@ traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
 uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
-completion.end_tokens completion.export_command completion.left_s completion.percent
+completion.end_tokens completion.export_command completion.is_final completion.left_s
+completion.percent
 completion.tokens_merged completion.tokens_per_s completion.words
 defences.audits.right defences.named[].is_self defences.named[].num_accusers defences.named[].peer
 defences.named[].proof defences.named[].reason defences.named[].words defences.words
