@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
@@ -100,8 +101,10 @@ class CatchUpHandlers:
         state = await self._storage.read_state(p, info.version, info.state_digest)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
-        async with self._storage.fallback_lock:
-            chain = self._shell.node.state.registers[p].chain
+        node = self._shell.node.state
+        # Only a change of lineage waits for its fallback. That of a newcomer waits for this load.
+        async with self._storage.fallback_lock if node.change else nullcontext():
+            chain = node.registers[p].chain
             before = chain.weight if chain else None
             self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
         self._shell.post(events.StateReached(p, info.version, info.state_digest, None))

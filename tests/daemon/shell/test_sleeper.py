@@ -106,3 +106,20 @@ def test_a_disk_that_fills_during_the_change_keeps_the_old_model(
         assert exported(swarm, "anna") == held(swarm, "first")
 
     play_swarm(tmp_path, scenario, SHORT_RUN)
+
+
+def test_a_fallback_that_waits_for_a_newcomers_model_does_not_block_it(tmp_path: Path) -> None:
+    """A trial can begin when only some fragments have arrived."""
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start("anna")
+        await swarm.train(2)
+        swarm.start("bob", has_genesis=False)
+        await swarm.train(0.01)
+        newcomer = swarm.nodes["bob"]
+        assert not any(newcomer.states)
+        async with newcomer.storage.fallback_lock:
+            await swarm.train(25)
+            assert all(newcomer.states)
+
+    play_swarm(tmp_path, scenario, new_run())
