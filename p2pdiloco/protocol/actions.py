@@ -108,7 +108,8 @@ class DropProof:
 @dataclass(frozen=True, slots=True)
 class KeepFallback:
     """Keep the present state of every fragment on disk until DropFallback. Meanwhile a restart
-    begins from it, and our own disk answers FetchRecords with it. Answer: FallbackKept."""
+    begins from it, and our own disk offers it to a fragment that `returns_to_fallback`.
+    Answer: FallbackKept."""
 
 
 @dataclass(frozen=True, slots=True)

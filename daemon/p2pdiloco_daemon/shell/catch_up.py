@@ -102,7 +102,8 @@ class CatchUpHandlers:
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
         node = self._shell.node.state
-        # Only a change of lineage waits for its fallback. That of a newcomer waits for this load.
+        # A change of lineage must not replace a state before the old model is kept. Other loads
+        # must not wait: a newcomer's trial holds the lock until all fragments have arrived.
         async with self._storage.fallback_lock if node.change else nullcontext():
             chain = node.registers[p].chain
             before = chain.weight if chain else None
