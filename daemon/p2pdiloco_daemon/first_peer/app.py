@@ -101,8 +101,8 @@ async def _attend(
 ) -> None:
     members, orders = MembersWriter(peer, observer), OrderWatcher(peer, observer)
     audience = await addresses.first_audience()
-    await members.write()
     invites = await addresses.invites(audience)
+    await members.write()  # after the invites are made, so that it lists them as unused
     send_event("invite", next(iter(invites.values())))
     peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
     if is_brief():

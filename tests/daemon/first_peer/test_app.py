@@ -15,6 +15,7 @@ import pytest
 
 from p2pdiloco.errors import NetworkError
 from p2pdiloco.protocol import wire
+from p2pdiloco.protocol.events import Event, InvitesListed
 from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.spec import (
     EndSpec,
@@ -46,6 +47,7 @@ from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.peers import network
 from p2pdiloco_daemon.peers.client import Exchange, Refused
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
 
 pytestmark = pytest.mark.loopback
@@ -117,6 +119,24 @@ def test_a_released_run_is_served_as_before(tmp_path: Path) -> None:
             assert [(m.peer, m.roles) for m in members] == [(first, ("bootstrap",))]
 
     asyncio.run(main())
+
+
+def test_the_first_list_of_unused_invites_has_those_that_are_printed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sync = SyncSpec(num_fragments=1, wait_for=2)
+    options = options_of(MEMBERS_ONLY.model_copy(update={"sync": sync}), tmp_path)
+    posted: list[Event] = []
+    post = NodeShell.post
+
+    def record(shell: NodeShell, event: Event) -> None:
+        posted.append(event)
+        post(shell, event)
+
+    monkeypatch.setattr(NodeShell, "post", record)
+    welcome_of(replace(options, invitees=("Anna", "Bert")))
+    lists = [event for event in posted if isinstance(event, InvitesListed)]
+    assert lists[0].unused == ("Anna", "Bert")
 
 
 def test_a_small_machine_is_a_first_peer_and_says_what_it_lacks(
