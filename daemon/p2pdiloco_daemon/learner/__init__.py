@@ -2,4 +2,5 @@
 
 The two sides exchange `messages.py`. The daemon's is `learner.py`, which `attached.py` adapts to a
 user's script. The process runs `loop.py`: inner steps, with `fragment_server.py` in between.
+`feed.py` tells that loop when the trainer has something to learn from.
 """

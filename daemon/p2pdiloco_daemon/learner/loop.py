@@ -1,6 +1,6 @@
 """The learner's main loop: inner steps, with commands in between.
 
-It waits only while it is paused, lacks a fragment, or has no episodes in an RL run.
+It waits only while it is paused, lacks a fragment, or its feed has no batch.
 """
 
 import json
@@ -8,16 +8,15 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import assert_never
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.spans import packed
-from p2pdiloco.tasks.rl.episodes import unpack
-from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.feed import Feed
 from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
@@ -47,22 +46,19 @@ class LearnerProcess:
         checkpoint: Path,
         clock: Clock = time.perf_counter,
         queued: Clock = lambda: 0.0,
-        shares: Shares | None = None,
+        feed: Feed | None = None,
         after_step: Callable[[], None] = lambda: None,
         write_limit: int | None = None,
         configure: Callable[[messages.LearnerSettings], None] = lambda _: None,
     ) -> None:
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
-        if shares:
-            self._server.on_installed = shares.set_version
+        self._feed = feed or Feed()
+        self._server.on_installed = self._feed.on_installed
         self._trainer = trainer
         self._evaluator = evaluator
         self._checkpoint = checkpoint
         self._clock = clock
-        self._shares = shares
-        """The episodes that the trainer learns from, in an RL run."""
-        self._share_pieces = bytearray()
         self._is_idle = self._has_stepped = False
         self._activity = Activity.LOADING
         self._after_step, self._configure = after_step, configure
@@ -107,7 +103,7 @@ class LearnerProcess:
             self._control.post(messages.Alive(activity.name))
 
     def _may_step(self) -> bool:
-        return self._is_free() and (self._shares is None or self._shares.has_part)
+        return self._is_free() and self._feed.has_batch
 
     def _is_free(self) -> bool:
         return self._server.has_model and not (self._server.is_blocked or self._server.is_stopping)
@@ -119,7 +115,8 @@ class LearnerProcess:
 
     def _between_steps(self) -> None:
         self._server.receive()
-        self._report_shares()
+        for result in self._feed.take_results():
+            self._control.post(result)
         self._server.answer()
         if self._may_step() and self._clock() >= self._next_checkpoint:
             self._control.post(messages.Saving(True))
@@ -135,27 +132,13 @@ class LearnerProcess:
                 if command not in self._evaluations:
                     self._evaluations.append(command)
             case messages.Learn():
-                self._receive_share(command)
+                self._feed.receive(command)
+                if command.is_last:
+                    self._is_idle = False
             case messages.Advise() | messages.Linger():
                 raise ChannelError("advice is for an attached script, not for a learner process")
             case _:
                 assert_never(command)
-
-    def _receive_share(self, command: messages.Learn) -> None:
-        if self._shares is None:
-            raise ChannelError("a share of a step, in a run that learns from text")
-        self._share_pieces += command.piece
-        if command.is_last:
-            episodes = map(unpack, messages.episodes_in(bytes(self._share_pieces)))
-            self._share_pieces.clear()
-            self._shares.add(command.step, episodes)
-            self._is_idle = False
-
-    def _report_shares(self) -> None:
-        for result in self._shares.take_ended() if self._shares else ():
-            figures = asdict(result)
-            figures["scores"] = " ".join(map(str, result.scores))
-            self._control.post(messages.ShareProcessed(**figures))
 
     def _save(self) -> None:
         started = self._clock()

@@ -32,9 +32,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.episode_feed import feed_of
 from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.group import Group, build_trainer, join_group
 from p2pdiloco_daemon.learner.heartbeat import heartbeats
@@ -225,7 +225,7 @@ def _lead(
         evaluator,
         Path(start.directory) / CHECKPOINT_NAME,
         queued=queued_clock(),
-        shares=trainer.shares if isinstance(trainer, RlLoop) else None,
+        feed=feed_of(trainer),
         after_step=changes.report,
         write_limit=start.write_limit,
         configure=on_settings,

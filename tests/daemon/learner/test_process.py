@@ -20,6 +20,7 @@ from p2pdiloco.tasks.rl.episodes import pack as pack_episode
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.control import LearnerSocket
+from p2pdiloco_daemon.learner.episode_feed import EpisodeFeed
 from p2pdiloco_daemon.learner.interface import configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import (
@@ -160,7 +161,7 @@ class Scene:
             FakeJudge(),
             Path("inner"),
             self.clock,
-            shares=shares,
+            feed=EpisodeFeed(shares) if shares else None,
             configure=lambda settings: configure(self.trainer, settings),
         )
 
