@@ -24,10 +24,11 @@ from p2pdiloco_daemon.doctor import sample_runs
 from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.preflight import assessment, room, trial
-from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.launch import Hardware, TrialRequest
 from p2pdiloco_daemon.preflight.summary import summary_rows
 from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.rl import checks
+from p2pdiloco_daemon.rl.checks import require_decodable
 
 
 @pytest.mark.parametrize("adapter", [AdapterSpec(), None], ids=["lora", "whole"])
@@ -146,7 +147,7 @@ def test_check_decodes_in_the_precision_of_a_member(
         dtypes.update(each.dtype for each in model.parameters())
 
     dtypes: set[torch.dtype] = set()
-    monkeypatch.setattr(trial, "require_decodable", decode)
+    monkeypatch.setattr(checks, "require_decodable", decode)
     draft = with_defaults(sample_runs.rl(tmp_path))
     load_checkpoint(draft.model.checkpoint).to(stored).save_pretrained(draft.model.checkpoint)
     with imitating(row):

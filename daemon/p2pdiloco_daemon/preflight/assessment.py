@@ -24,6 +24,7 @@ from p2pdiloco_daemon.preflight.machines import who_can_join
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs, relayed_cost
 from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.workload.code_facts import CodeFacts
 
 BALANCING_WARNED = 0.1
 """The usual weights of a balancing loss are 0.001 to 0.02."""
@@ -45,7 +46,7 @@ def assess(
     num_members: int,
     *,
     tried: Tried | None,
-    code: report.CodeFacts | None,
+    code: CodeFacts | None,
     gguf: report.GgufFacts | None,
 ) -> report.Report:
     """Returns the report on a run for which the owner expects `num_members`.
@@ -98,7 +99,7 @@ def has_foreseeable_end(spec: RunSpec) -> bool:
 def _warnings(spec: RunSpec, built: Built, inputs: Inputs, tried: Tried | None) -> list[str | None]:
     """Returns the warnings about data, model and settings. One that does not apply is None."""
     warnings: list[str | None] = list(inputs.warnings)
-    if tried and tried.balancing_weight >= BALANCING_WARNED and not spec.traits.rolls_out:
+    if tried and tried.balancing_weight >= BALANCING_WARNED and inputs.workload.has_examples:
         warnings.append(
             f"the loss includes {tried.balancing_weight:g} times the routers' balancing loss, "
             "which competes with the data; lower router_aux_loss_coef in the model's config"

@@ -11,7 +11,6 @@ from pathlib import Path
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
-from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.images.folders import look_like_images
@@ -37,12 +36,10 @@ from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.registry import TaskName
-from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import AdapterSpec, Footprint
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.own_task import write_task
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
@@ -76,8 +73,7 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft, files = inputs.draft, RunFiles.in_directory(directory)
-    if draft.task_code:
-        write_task(inputs, files)
+    inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)
     room = None
@@ -99,17 +95,13 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
-    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not draft.rl)
+    keeps_logits = inputs.workload.has_examples
+    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=keeps_logits)
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
     is_new = features_of(draft.protocol_version_with(genesis)).measures_passes
     footprint = _measured(footprint, inputs, model, task, is_new)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
-    if draft.rl:
-        tokenizer = inputs.tokenizer
-        has_system = inputs.rolls_out_chats(tokenizer) and bool(defaults_in(tokenizer).system)
-        end_tokens = end_tokens_of(tokenizer, model.generation_config)
-        of_rl = {"end_tokens": end_tokens, "has_default_system": has_system}
-        manifest = manifest.model_copy(update=of_rl)
+    manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, kind, model.config, original, data)
 
@@ -122,7 +114,7 @@ def _measured(
     if is_new and not footprint.base_is_4bit:
         experts = num_packable_values(model)
         footprint = footprint.model_copy(update={"num_expert_parameters": experts})
-    has_passes = is_new and not inputs.draft.rl
+    has_passes = is_new and inputs.workload.has_examples
     is_unfused = model.config.get_text_config()._attn_implementation == "eager"
     if not (has_passes or is_unfused or probes.is_recurrent(model)):
         return footprint
@@ -141,7 +133,7 @@ def _measured(
         return footprint.model_copy(update={"passes": passes})
     may_be_half = model.num_parameters() >= BF16_MIN_PARAMETERS
     usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
-    num_logits = 0 if inputs.draft.rl else probes.num_embeddings(model)
+    num_logits = probes.num_embeddings(model) if inputs.workload.has_examples else 0
     return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
 
 
@@ -212,7 +204,7 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
 def _has_shards(inputs: Inputs) -> bool:
     draft = inputs.draft
     has_data = draft.data.source != "own" or bool(draft.data.paths)
-    return draft.needs_manifest and has_data and not draft.rl
+    return draft.needs_manifest and has_data and inputs.workload.has_examples
 
 
 def _write_data(
@@ -221,8 +213,8 @@ def _write_data(
     """Writes the shards. Returns the task, facts about them, and the longest example's length."""
     draft, tokenizer = inputs.draft, inputs.tokenizer
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
-    if draft.rl:
-        return "rl", None, length
+    if not inputs.workload.has_examples:
+        return draft.task_name, None, length
     tokens_max = length * draft.traits.num_sequences
     if data_set is None:
         task = _task_without_data(inputs)

@@ -16,7 +16,7 @@ from p2pdiloco.export.lessons import recorded_system_message
 from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
-from p2pdiloco.tasks.rl.model_formats import format_name
+from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 
 class Inputs:
@@ -34,6 +34,15 @@ class Inputs:
         self.warnings: list[str] = []
 
     @cached_property
+    def workload(self) -> WorkloadChecks:
+        """The checks that are particular to the draft's kind of run."""
+        if not self.draft.traits.rolls_out:
+            return WorkloadChecks()
+        from p2pdiloco_daemon.rl.checks import RlChecks  # imports the generation engine
+
+        return RlChecks(self)
+
+    @cached_property
     def model(self) -> ModelSpec:
         """The draft's model, with a checkpoint's folder as an absolute path."""
         checkpoint = self.draft.model.checkpoint
@@ -48,21 +57,11 @@ class Inputs:
         system = self._default_system_message(tokenizer)
         return with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
 
-    def rolls_out_chats(self, tokenizer: PreTrainedTokenizerBase) -> bool:
-        """Whether the draft is of an RL run whose prompts go through the chat template."""
-        return self.draft.rl is not None and format_name(self.draft.rl, tokenizer) == "chat"
-
     def _default_system_message(self, tokenizer: PreTrainedTokenizerBase) -> str | None:
-        """Returns the one that the template is to add. The readers of data add `data.system`
-        themselves, but an RL task's prompts may come from its code."""
+        """Returns the system message that the template is to add."""
         given = self.draft.data.system
-        if given and self.rolls_out_chats(tokenizer):
-            return given
-        if given and self.draft.rl:
-            self.warnings.append(
-                "--system (data.system) has no effect, since the prompts do not go through a chat "
-                'template; that needs a model with one, and rl.format = "chat"'
-            )
+        if given:
+            return self.workload.template_system_message(given, tokenizer)
         if given is not None:
             return None
         start = self.draft.adapter and self.draft.adapter.start
@@ -93,7 +92,7 @@ class Inputs:
     def data(self) -> Preparation:
         """The data, listed but not yet read. Its format is detected if no task is set."""
         draft = self.draft
-        if draft.traits.rolls_out:
+        if not self.workload.has_examples:
             raise UserError("an RL run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")

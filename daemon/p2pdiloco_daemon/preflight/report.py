@@ -19,9 +19,9 @@ from p2pdiloco_daemon.limits.estimates import plan_write_cache, save_period_s, s
 from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
-from p2pdiloco_daemon.rl.user_code.contents import Contents
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.workload.code_facts import CodeFacts
 
 GOSSIP_LACKS = "no robust merges and no `rollback`: one bad member can spoil the model"
 CLASSES_SHOWN = 12
@@ -72,18 +72,6 @@ class ImageFacts(BaseModel):
     augment: str
     keeps_head: bool
     """Whether a checkpoint has these classes already."""
-
-
-class CodeFacts(BaseModel):
-    """The code and prompts of an RL run, and the rewards that made-up answers got."""
-
-    name: str
-    digest: str
-    contents: Contents
-    files: DataReport
-    num_answers: int
-    reward_min: float
-    reward_max: float
 
 
 class StepFacts(BaseModel):

@@ -45,24 +45,21 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
-from p2pdiloco.tasks.rl.rules import rulebook_of, step_of
 from p2pdiloco_daemon.learner.fitting import measure_device
-from p2pdiloco_daemon.limits.worker_needs import rollout_device
 from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
 from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.decoding import require_decodable
 from p2pdiloco_daemon.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
-from p2pdiloco_daemon.preflight.own_task import try_task
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 TRIAL_IMAGES = 8
 """A step on one image says little about the time of a batch, and skips batch normalization."""
@@ -92,9 +89,7 @@ def try_draft(request: TrialRequest) -> report.Checked:
         keep_unsigned_keys(request.draft, request.directory)
         gc.collect()  # frees the original model before the copy is built
         spec = spec_from_bytes(canonical_bytes(built.spec))
-        code = try_task(files.localized(spec), files, inputs) if spec.code_digest else None
-        if spec.traits.rolls_out and not code:
-            _require_room_for_answers(files.localized(spec))
+        code = inputs.workload.try_task(spec, files)
         tried = _try_model(spec, built, inputs, request)
         gguf = try_gguf(open_task(spec, files)) if spec.traits.has_sequences else None
     if segments:
@@ -129,7 +124,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialReques
         inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
         return None
     try:
-        return _try_in_room(spec, built, request.directory, room, wanted)
+        return _try_in_room(spec, built, inputs.workload, request.directory, room, wanted)
     except NotFiniteError as error:
         if wanted == "fp16":
             raise UserError(_NOT_FINITE_IN_FP16) from error
@@ -150,7 +145,12 @@ def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> 
 
 
 def _try_in_room(
-    spec: RunSpec, built: Built, directory: Path, room: Room, precision: Precision | None
+    spec: RunSpec,
+    built: Built,
+    workload: WorkloadChecks,
+    directory: Path,
+    room: Room,
+    precision: Precision | None,
 ) -> Tried:
     """Tries the model in `precision`, or without one in that which a member would choose."""
     task = open_task(spec, RunFiles.in_directory(directory))
@@ -169,13 +169,14 @@ def _try_in_room(
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained
     difference = require_same_logits(model, logits, expected)
-    step = _take_step(built, task.files, model, room, precision)
-    if spec.traits.rolls_out:
-        if (held := precision if precision in HALVES else room.precision) != "float32":
+    step = _take_step(built, workload, task.files, model, room, precision)
+    if workload.generates:
+        held = precision if precision in HALVES else room.precision
+        if held != "float32":
             del model  # It has no room beside the other.
             gc.collect()
             model = task.policy(held, room.device)
-        require_decodable(model.to(rollout_device(spec, room.device)), spec)
+        workload.try_generating(spec, model, room.device)
     return Tried(difference, step, balancing_weight)
 
 
@@ -250,7 +251,12 @@ class _CountingStream:
 
 
 def _take_step(
-    built: Built, files: RunFiles, model: PreTrainedModel, room: Room, precision: Precision | None
+    built: Built,
+    workload: WorkloadChecks,
+    files: RunFiles,
+    model: PreTrainedModel,
+    room: Room,
+    precision: Precision | None,
 ) -> report.StepFacts:
     """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch.
     The fit is a member's, in the `precision` of the base if that is settled."""
@@ -268,7 +274,7 @@ def _take_step(
     fit = plan_fit(built.spec, device, wanted)
     task = open_task(spec, files)
     trainer: LocalModel
-    if spec.traits.rolls_out or (spec.manifest and not built.data):
+    if not workload.has_examples or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
     else:
@@ -297,14 +303,6 @@ def _take_step(
         device=room.device,
         precision=fit.precision,
     )
-
-
-def _require_room_for_answers(spec: RunSpec) -> None:
-    if min(step_of(rulebook_of(spec, "genesis", 0)).prompt_tokens) >= spec.data.sequence_length:
-        raise UserError(
-            f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
-            "room for an answer after the prompt of any task; give it more"
-        )
 
 
 if __name__ == "__main__":

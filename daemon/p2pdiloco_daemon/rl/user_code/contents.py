@@ -14,10 +14,10 @@ from contextlib import ExitStack, closing
 from hashlib import blake2b
 from pathlib import Path
 
-from pydantic import BaseModel, JsonValue
+from pydantic import JsonValue
 
 from p2pdiloco.data.records import PromptRow
-from p2pdiloco.spec.section import added
+from p2pdiloco_daemon.workload.code_facts import Contents
 
 CONTENTS_FILE = "contents.json"
 TRAINING, HELD_OUT = "training", "held-out"
@@ -27,18 +27,6 @@ HELD_OUT_MAX = 1000
 """Distinct tasks. They give the mean of rewards between 0 and 1 to within 0.016."""
 
 _OFFSET = struct.Struct("<Q")
-
-
-class Contents(BaseModel):
-    rewards: list[str]
-    """The names of the functions and methods that give rewards."""
-    has_environment: bool
-    tools: list[JsonValue]
-    columns: list[str] = []
-    num_training_rows: int = 0
-    num_held_out_rows: int = 0
-    follows_script: bool = added(False)
-    """Whether the file's call of TRL's trainer defines the task, as it does from protocol 8 on."""
 
 
 def reward_names(folder: Path) -> list[str]:

@@ -4,6 +4,7 @@ The caller must have consent to run that code.
 """
 
 import logging
+import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -35,10 +36,10 @@ from p2pdiloco_daemon.rl.user_code.contents import (
     CONTENTS_FILE,
     HELD_OUT,
     TRAINING,
-    Contents,
     read_row,
 )
 from p2pdiloco_daemon.rl.user_code.reply_cache import History, ReplyCache
+from p2pdiloco_daemon.workload.code_facts import Contents
 
 NO_REWARD = Failed("every reward is None")
 
@@ -80,6 +81,19 @@ def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
 
 def scratch_of(files: RunFiles) -> Path:
     return files.root.parent / "task-scratch"
+
+
+def require_loadable(code: Code) -> None:
+    """Starts the run's code once, after removing what killed processes of it have left."""
+    shutil.rmtree(code.scratch, ignore_errors=True)
+    try:
+        with closing(CodeProcess(code)) as process:
+            process.start()
+    except EnvironmentFailed as error:
+        raise UserError(
+            f"the run's code does not start on this machine: {error}; if it needs a package, "
+            "install the version that the owner has, and join again"
+        ) from error
 
 
 class OwnTask:

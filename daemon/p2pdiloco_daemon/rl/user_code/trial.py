@@ -18,18 +18,12 @@ from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
 from p2pdiloco.tasks.rl.model_formats import ChatFormat
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.report import CodeFacts
 from p2pdiloco_daemon.rl.user_code.code_process import LOAD_S, Code, CodeProcess
-from p2pdiloco_daemon.rl.user_code.contents import (
-    CONTENTS_FILE,
-    TRAINING,
-    Contents,
-    read_row,
-    write_rows,
-)
+from p2pdiloco_daemon.rl.user_code.contents import CONTENTS_FILE, TRAINING, read_row, write_rows
 from p2pdiloco_daemon.rl.user_code.script import FOLLOWED, Argument, Script
 from p2pdiloco_daemon.rl.user_code.task import NO_REWARD, OwnTask, code_of, limited, scratch_of
+from p2pdiloco_daemon.workload.checks import DraftInputs
+from p2pdiloco_daemon.workload.code_facts import CodeFacts, Contents
 
 CODE_BYTES_MAX = 1 << 20
 """Every member is asked to read it."""
@@ -47,7 +41,7 @@ _Case = tuple[int, Completion]
 """A seed, and the answer that is given in every turn."""
 
 
-def write_task(inputs: Inputs, files: RunFiles) -> None:
+def write_task(inputs: DraftInputs, files: RunFiles) -> None:
     """Copies the code to the run's files, and adds what it offers and the prompts."""
     rl = rl_of(inputs.draft)
     files.task.mkdir(parents=True, exist_ok=True)
@@ -69,7 +63,7 @@ def write_task(inputs: Inputs, files: RunFiles) -> None:
     (files.task / CONTENTS_FILE).write_text(contents.model_dump_json(), "utf-8")
 
 
-def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
+def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     """Tries the code; UserError if it fails, or a second process disagrees in reverse order."""
     rl, code = rl_of(spec), code_of(spec, files)
     try:
@@ -102,7 +96,7 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: Inputs) -> CodeFacts:
     )
 
 
-def _source(name: str, inputs: Inputs) -> bytes:
+def _source(name: str, inputs: DraftInputs) -> bytes:
     path = locate(name, inputs.base)
     if path is None or not path.is_file():
         raise UserError(f"rl.code: {name!r:.100} is no file in {inputs.base}")
@@ -119,7 +113,7 @@ def _source(name: str, inputs: Inputs) -> bytes:
     return source
 
 
-def _describe(code: Code, inputs: Inputs) -> Contents:
+def _describe(code: Code, inputs: DraftInputs) -> Contents:
     follows, passed = inputs.draft.features.follows_trl, _passed_to_trl(code)
     for each in passed if follows else ():
         if each.key == "reward_funcs" and isinstance(each.scope, ast.Assign | ast.Expr):
@@ -180,7 +174,7 @@ def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -
         yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
 
 
-def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: Inputs) -> None:
+def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
     """Refuses prompts that the format cannot express, and warns of those that are too long."""
     text_format = rulebook_of(spec, "genesis", 0, task).format
     assert text_format
@@ -216,7 +210,7 @@ def _spread(num_rows: int, count: int) -> Sequence[int]:
     return range(0, num_rows, -(-num_rows // count)) if num_rows else range(count)
 
 
-def _cases(task: OwnTask, inputs: Inputs) -> Iterator[_Case]:
+def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
     seeds = _spread(task.contents.num_training_rows, TRIAL_ROWS)
     for seed in seeds:
         row = task.row_of(seed)
@@ -228,7 +222,7 @@ def _cases(task: OwnTask, inputs: Inputs) -> Iterator[_Case]:
         yield seed, _completion(inputs, message)
 
 
-def _completion(inputs: Inputs, message: Message) -> Completion:
+def _completion(inputs: DraftInputs, message: Message) -> Completion:
     text, end = str(message["content"]), inputs.tokenizer.eos_token_id
     tokens = inputs.tokenizer.encode(text, add_special_tokens=False)
     return Completion(text, message, (*tokens, end or 0))

@@ -5,7 +5,7 @@ from tiny_checkpoint import tiny_model
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco_daemon.preflight.decoding import require_decodable
+from p2pdiloco_daemon.rl.checks import require_decodable
 
 
 def draft(length: int) -> RunSpec:
