@@ -30,27 +30,26 @@ from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner
 from p2pdiloco_daemon.first_peer.retention import CheckpointRetention
-from p2pdiloco_daemon.first_peer.rewards import RunRewards
 from p2pdiloco_daemon.first_peer.scoring import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
 from p2pdiloco_daemon.learner.messages import Measured
-from p2pdiloco_daemon.learner.report import ShareReport
 from p2pdiloco_daemon.limits.resources import write_cache_to_follow
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
-from p2pdiloco_daemon.rl.user_code.contents import reward_names
+from p2pdiloco_daemon.rl.bootstrap import RlBootstrapWorkload
 from p2pdiloco_daemon.shell.finish import final_model_saved
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity
+from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import OBSERVER_ROLE, discover
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
-from p2pdiloco_daemon.status.workers import Episode
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload
 
 CURVES_PERIOD_S = 10.0
 """The time between two points. The event files then grow by at most 2 MB a day."""
@@ -124,17 +123,15 @@ class Observer:
         self._evaluator.problem = self.why_unscored
         threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them
         spec = options.signed.spec
-        lender, self._rewards = options.node_directory, None
-        if spec.traits.rolls_out:  # a learner cannot generate
-            names = reward_names(RunFiles.in_directory(options.directory).task)
-            lender, self._rewards = None, RunRewards(shell, peer.exchange, curves, names)
+        self.workload = _choose_workload(peer, shell, curves)
+        lender = options.node_directory if self.workload.evaluates_loss else None
         self._learner = OwnLearner(spec, options.directory, lender, threads, options.device)
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
-        if self.why_unscored or self._rewards:
+        if self.why_unscored or not self.workload.evaluates_loss:
             return None
         return await self._evaluations.check(anchors)
 
@@ -181,10 +178,9 @@ class Observer:
             )
         if self._retention:
             background["kept states"] = self._retention.run()
+        background |= self.workload.background_tasks()
         learner = self._learner
-        if self._rewards:
-            background["rewards"] = self._rewards.run()
-        elif not self.why_unscored:
+        if self.workload.evaluates_loss and not self.why_unscored:
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
         if not self.why_unscored:
             background["evaluation"] = self._evaluations.run()
@@ -199,9 +195,6 @@ class Observer:
         scorer = None if self.concluded.is_set() else self._learner.presence.value
         schedule = None if self.concluded.is_set() else self._evaluations.reason
         return replace(self._evaluator.status(), scorer=scorer, schedule=schedule)
-
-    def rollouts(self) -> tuple[ShareReport, Sequence[Episode]] | None:
-        return (self._rewards.shares, self._rewards.episodes) if self._rewards else None
 
     def accounts(self) -> Sequence[Account]:
         assert self.shell.node.state.orders
@@ -285,7 +278,9 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
         observer = await storage.disk.run(Observer, peer, node, curves, unscored)
-        node.reporter.owner_view, observer.no_room = observer, no_room
+        observer.no_room = no_room
+        node.reporter.owner_view = observer
+        node.reporter.workload = observer.workload
         await observer.update_registry()  # before a catch-up replaces the chains
         if peer.orders and (last := await storage.disk.run(read_members, directory)):
             await observer.keep_state_before(peer.orders.orders[last.num_orders :])  # while down
@@ -297,6 +292,13 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         finally:
             await node.shell.leave(GOODBYE_S)
             node.shell.save()
+
+
+def _choose_workload(peer: FirstPeer, shell: NodeShell, curves: CurveWriter) -> BootstrapWorkload:
+    if peer.options.signed.spec.traits.rolls_out:
+        files = RunFiles.in_directory(peer.options.directory)
+        return RlBootstrapWorkload(shell, peer.exchange, curves, files)
+    return BootstrapWorkload()
 
 
 def _store_genesis(peer: FirstPeer, storage: NodeStorage) -> None:

@@ -2,22 +2,22 @@
 
     page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
 
-The first two are in `context`, and replica, core and shell in `assembly`. Teardown is the reverse
-of the reading order. The parts do not know this module.
+The first two are in `context`, and replica, core and shell in `assembly`. Once the node has the
+spec it chooses a `Workload`, which takes part in the later steps. Teardown is the reverse of the
+reading order. The parts do not know this module.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.peer_api import add_files
 from p2pdiloco_bootstrap.libp2p.host import Host
@@ -47,29 +47,19 @@ from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.provision.provisioner import Provisioner
 from p2pdiloco_daemon.provision.states import show_fetches
-from p2pdiloco_daemon.rl.dispatch.service import RlService
-from p2pdiloco_daemon.rl.results import add_results
-from p2pdiloco_daemon.rl.user_code.contents import reward_names
-from p2pdiloco_daemon.rl.user_code.task import open_rl_task
-from p2pdiloco_daemon.rl.worker.report import RolloutReport
-from p2pdiloco_daemon.rl.worker.worker import (
-    Policy,
-    RolloutEvent,
-    RolloutOptions,
-    Rollouts,
-    running_rollouts,
-)
+from p2pdiloco_daemon.rl.member import RlWorkload
+from p2pdiloco_daemon.rl.serving import ServingWorkload
 from p2pdiloco_daemon.shell.finish import leave_when_finished
 from p2pdiloco_daemon.shell.link_reports import report_uplink_capacity, report_uplink_usage
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.shell.pressure import measure_machine
-from p2pdiloco_daemon.status.api_routes import add_api
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.workload.member import MemberParts, Resources, Workload
 
 T = TypeVar("T")
 
@@ -85,8 +75,7 @@ class RunContext:
     storage: NodeStorage
     shell: NodeShell
     report: LearnerReport
-    rl: RlService | None
-    """Only in a run that learns from rollouts."""
+    workload: Workload
     provisioner: Provisioner
     cache: WriteCache
 
@@ -127,13 +116,38 @@ async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
                 await task
 
 
-async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) -> Provisioner:
+def _choose_workload(context: NodeContext, signed: SignedSpec) -> Workload:
+    parts = MemberParts(
+        signed=signed,
+        options=context.options,
+        directory=context.node_dir.directory,
+        session=context.network.session,
+        exchange=context.exchange,
+        traffic=context.traffic,
+        provision=context.status.provision,
+    )
+    if signed.spec.traits.rolls_out:
+        return RlWorkload(parts, context.completions)
+    if context.options.rollouts:
+        return ServingWorkload(parts, context.completions)
+    return Workload()
+
+
+async def _provision(
+    context: NodeContext, spec: RunSpec, storage: NodeStorage, workload: Workload
+) -> Provisioner:
     """Returns when the files for the first step are on disk, if the run carries any."""
     status, network, run_id = context.status, context.network, context.node_dir.run_id
     members = partial(find_members, network, run_id, storage)
     donors = Donors(context.exchange, first_peers(context.node_dir), members, network.may_send_bulk)
     provisioner = Provisioner(
-        spec, context.options, context.identity.peer_id, context.exchange, donors, status.provision
+        spec,
+        context.options,
+        context.identity.peer_id,
+        context.exchange,
+        donors,
+        status.provision,
+        workload.prepare,
     )
     if spec.manifest:
         status.sentence = "Getting the files that the first step needs."
@@ -143,8 +157,8 @@ async def _provision(context: NodeContext, spec: RunSpec, storage: NodeStorage) 
 
 async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains in the run until the node is stopped."""
-    generates = bool(context.options.worker(signed.spec))
-    context.control.num_workers = 1 + len(context.options.more_devices) + generates
+    workload = _choose_workload(context, signed)
+    context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
     control, options = context.control, context.options
     context.status.idle_gpus = options.idle_gpus
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
@@ -156,32 +170,27 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory, writes = context.node_dir.directory, control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
-        provisioner = await _until_stopped(_provision(context, signed.spec, storage), context.stop)
+        provisioning = _provision(context, signed.spec, storage, workload)
+        provisioner = await _until_stopped(provisioning, context.stop)
         if provisioner is None:
             return
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
         shell, report = node.shell, LearnerReport()
-        files = RunFiles.in_directory(context.node_dir.directory)
-        rl = None
-        if signed.spec.traits.rolls_out:
-            rl_task = stack.enter_context(open_rl_task(signed.spec, files))
-            rl = RlService(signed, shell, context.traffic, files, rl_task)
-            report.shares.names = await asyncio.to_thread(reward_names, files.task)
-        run = RunContext(signed, node, storage, shell, report, rl, provisioner, cache)
+        await stack.enter_async_context(workload.opened(shell, report))
+        run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
-        node.reporter.learner, node.reporter.dispatched = report, rl.status if rl else None
+        node.reporter.learner = report
+        node.reporter.workload = workload
         owner = node.start()
         learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
         if context.lender:
             context.lender.learner = learner
-        rollouts = None
-        if generates:
-            rollouts = await stack.enter_async_context(_generating(context, run, worker))
-        if rl:
-            rl.learner, rl.rollouts = learner, rollouts
+        budget_bytes = _budget(context, run)
+        resources = Resources(threads=control.threads, budget_bytes=budget_bytes, executor=worker)
+        await stack.enter_async_context(workload.running(shell, learner, resources))
         background = [
             node.tasks.create_task(work, name=name)
             for name, work in _background_tasks(context, run, learner).items()
@@ -192,7 +201,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
             task.cancel()
         if not control.must_stop:  # Otherwise the controller has said why, as for a pause.
             logger.info("leaving", extra=ESSENTIAL)
-        await _leave(shell, learner, rollouts, owner)
+        await _leave(shell, learner, workload, owner)
         shell.save()
 
 
@@ -200,58 +209,9 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
     """Serves the peer API and looks for members, for as long as this host lives."""
     server = run.node.application(NodeContent(run.signed.pack(), run.shell.node, run.storage))
     add_files(server, run.provisioner.store.served, context.traffic)
-    if context.options.rollouts:
-        add_api(server.router, context.completions.handle)
-    if run.rl:
-        run.rl.add_to(server)
-        add_results(server, run.report.shares, run.node.reporter.episodes, context.traffic)
+    run.workload.add_routes(server)
     async with host.serving(server):
         await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.look_again)
-
-
-@asynccontextmanager
-async def _generating(
-    context: NodeContext, run: RunContext, worker: Executor
-) -> AsyncIterator[Rollouts]:
-    """Runs a rollout worker, which also serves completions."""
-    if run.signed.spec.traits.rolls_out:
-        run.shell.tell("this run learns from rollouts: this node generates, too")
-    now, report = asyncio.get_running_loop().time, RolloutReport()
-
-    def on_event(event: RolloutEvent) -> None:
-        report.take(event, now())
-        run.node.reporter.episodes.take(event)
-
-    options = RolloutOptions(
-        spec=run.signed.spec,
-        run_id=run.signed.run_id,
-        fragments=run.storage.replica.fragments,
-        newest=partial(_newest_policy, run.storage),
-        device=context.options.device,
-        threads=context.control.threads,
-        backend=context.options.rollout_backend,
-        preferences=context.options.preferences,
-        budget_bytes=_budget(context, run),
-        directory=str(context.node_dir.directory),
-        forkserver=context.options.forkserver,
-    )
-    async with running_rollouts(options, on_event, worker) as rollouts:
-        run.node.reporter.rollouts = report
-        context.completions.model = run.signed.spec.name
-        context.completions.rollouts = rollouts
-        try:
-            yield rollouts
-        finally:
-            context.completions.rollouts = None
-
-
-def _newest_policy(storage: NodeStorage) -> Policy | None:
-    """Returns the anchors as a policy, once all are held."""
-    held = [storage.replica.state(p) for p in range(len(storage.replica.fragments))]
-    states = [state for state in held if state]
-    if len(states) < len(held):
-        return None
-    return Policy(sum(state.version for state in states), [state.anchor for state in states])
 
 
 def _background_tasks(
@@ -275,8 +235,7 @@ def _background_tasks(
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
-    if run.rl:
-        background["dispatching"] = run.rl.dispatch(context.exchange, context.network.session)
+    background |= run.workload.background_tasks()
     if run.signed.spec.sync.slack_steps:
         background["measuring"] = measure_machine(
             context.served,
@@ -284,7 +243,7 @@ def _background_tasks(
             run.shell,
             context.traffic,
             run.report,
-            run.node.reporter.rollouts,
+            run.workload.serving_load(),
             context.options.pacing_target_s,
         )
     return background
@@ -310,12 +269,11 @@ def _say_with_loss(context: NodeContext, words: str) -> None:
 
 
 async def _leave(
-    shell: NodeShell, learner: Learner, rollouts: Rollouts | None, owner: asyncio.Task[None]
+    shell: NodeShell, learner: Learner, workload: Workload, owner: asyncio.Task[None]
 ) -> None:
     async with asyncio.TaskGroup() as stops:
         stops.create_task(learner.stop())
-        if rollouts:
-            stops.create_task(rollouts.stop())
+        stops.create_task(workload.stop())
     await shell.leave(GOODBYE_S)
     await owner
 
@@ -350,7 +308,7 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
 
 
 def _budget(context: NodeContext, run: RunContext) -> int:
-    """Returns the host memory that the node's limit leaves for learner and rollout worker."""
+    """Returns the host memory that the node's limit leaves for the learner and the workload."""
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
     taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
@@ -363,5 +321,4 @@ def _on_learner(run: RunContext, event: learners.LearnerEvent) -> None:
     run.shell.strategy.on_learner(event)
     if isinstance(event, messages.ShardOpened) and run.provisioner.shards:
         run.provisioner.shards.on_opened(event.index)
-    if run.rl:
-        run.rl.on_learner(event)
+    run.workload.on_learner(event)

@@ -1,17 +1,14 @@
 """Gets all that the learner's first step needs, and checks before it fetches."""
 
 import asyncio
-import shutil
 from collections.abc import Awaitable, Callable
-from contextlib import closing
 from functools import partial
 
 from p2pdiloco.data.held_out import ALL_TRAINED, is_all_trained
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
-from p2pdiloco.spec.genesis import CODE_FILE, HUB_WEIGHTS_FILE
-from p2pdiloco.tasks.rl.environments import EnvironmentFailed
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.provision.base_model import BaseFetcher
@@ -22,9 +19,6 @@ from p2pdiloco_daemon.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.shards import ShardKeeper
 from p2pdiloco_daemon.provision.store import FileStore
-from p2pdiloco_daemon.rl.user_code.code_process import Code, CodeProcess
-from p2pdiloco_daemon.rl.user_code.consent import require_consent
-from p2pdiloco_daemon.rl.user_code.task import code_of
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
@@ -32,7 +26,9 @@ RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure; it doubles."""
 
 FETCHING_FILES = "Fetching the files that the first step needs."
-NEEDS_CONSENT = "This run has code of its own: answer the question in the node's terminal."
+
+Fetch = Callable[[str], Awaitable[None]]
+"""Fetches the run's files whose names have this prefix, and keeps trying until it has them."""
 
 
 class Provisioner:
@@ -46,10 +42,12 @@ class Provisioner:
         exchange: Exchange,
         donors: Donors,
         report: ProvisionReport,
+        prepare_workload: Callable[[Fetch], Awaitable[None]] | None = None,
     ) -> None:
         self._spec = spec
         self._options = options
         self._report = report
+        self._prepare_workload = prepare_workload
         self._files = RunFiles.in_directory(options.directory)
         self._reads_data = not options.attaches
         self._is_own = self._reads_data and spec.data.source == "own"
@@ -69,8 +67,8 @@ class Provisioner:
         wanted = (f for f in listed(spec) if not (paths and f.name.startswith("data/")))
         with stage(Cause.STARTING, "Checking the run's files that are on disk."):
             await self.store.scan(wanted)
-        if spec.code_digest:
-            await self._prepare_code(spec.code_digest)
+        if self._prepare_workload:
+            await self._prepare_workload(self._fetch)
         base = BaseFetcher(spec, self.store, self._peers, self._report, self._exchange.throttle)
         if options.base:
             with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
@@ -92,14 +90,6 @@ class Provisioner:
             parts = self.store, self._exchange, self._peers.donors, self._report
             with self._report.in_stage(Cause.FETCHING_BASE, "Fetching the first weights."):
                 await FirstStates(self._spec, storage, *parts).build(self._options.forkserver)
-
-    async def _prepare_code(self, digest: str) -> None:
-        await self._fetch(CODE_FILE)
-        directory, allowed = self._options.directory, self._options.allowed_code
-        with self._report.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
-            await require_consent(directory, self._files.code, digest, allowed)
-        await asyncio.to_thread(_require_loadable, code_of(self._spec, self._files))
-        await self._fetch("task/")
 
     def _require_tokenizer(self) -> None:
         """Refuses a tokenizer given as a path, which is the owner's and must not be opened here."""
@@ -138,16 +128,3 @@ class Provisioner:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, longest_s)
             self._peers.donors.look_again()
-
-
-def _require_loadable(code: Code) -> None:
-    """Starts the run's code once, after removing what killed processes of it have left."""
-    shutil.rmtree(code.scratch, ignore_errors=True)
-    try:
-        with closing(CodeProcess(code)) as process:
-            process.start()
-    except EnvironmentFailed as error:
-        raise UserError(
-            f"the run's code does not start on this machine: {error}; if it needs a package, "
-            "install the version that the owner has, and join again"
-        ) from error

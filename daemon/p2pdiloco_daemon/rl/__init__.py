@@ -1,4 +1,7 @@
-"""The I/O of rollouts: generating, dispatching, serving, and an owner's code.
+"""RL and serving: generating, dispatching, answering requests, and an owner's code.
+
+The rest of the daemon enters through the workloads, so read those first: `serving.py` and
+`member.py` for a node, `bootstrap.py` for the bootstrap peer, and `checks.py` for the owner.
 
 `worker/` generates this node's turns, and `dispatch/` spreads a step's turns over the swarm.
 `user_code/` runs an owner's rewards and tools, and `openai/` serves the model in training.

@@ -1,4 +1,4 @@
-"""Serves and fetches what a member has learnt from lately, for the bootstrap peer's page.
+"""Shows what a member has learnt from lately, and passes it to the bootstrap peer's page.
 
     GET /v1/results/{step}/{count}   JSON: its shares from that step on, and so many episodes
 
@@ -6,7 +6,7 @@ The figures are the member's word. They are shown, and decide nothing.
 """
 
 from collections.abc import Sequence
-from dataclasses import astuple
+from dataclasses import astuple, replace
 
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field
@@ -18,6 +18,7 @@ from p2pdiloco_daemon.learner.messages import ShareProcessed
 from p2pdiloco_daemon.learner.report import SHARES_KEPT, ShareReport, scores_of
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.rl.worker.report import RecentEpisodes
+from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 
 RESULTS_BYTES_MAX = 1 << 18
@@ -29,6 +30,18 @@ class Results(BaseModel):
 
     shares: Sequence[ShareProcessed] = Field(default=(), max_length=SHARES_KEPT)
     episodes: Sequence[Episode] = Field(default=(), max_length=EPISODES_MAX)
+
+
+def with_results(
+    status: view.Status, shares: ShareReport, episodes: Sequence[Episode]
+) -> view.Status:
+    """Returns the status with the rewards and episodes of one member, or of all together."""
+    return replace(
+        status,
+        learning=shares.status(),
+        reward_curve=shares.rewards.points(),
+        recent_episodes=episodes,
+    )
 
 
 def add_results(

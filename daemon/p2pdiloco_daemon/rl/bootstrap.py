@@ -1,19 +1,27 @@
-"""Collects the members' results of each RL step, for page, metrics and TensorBoard."""
+"""The workload of the bootstrap peer of an RL run.
+
+It collects the members' results of each step, for the page, the metrics and TensorBoard.
+"""
 
 import asyncio
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
+from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco_daemon.first_peer.curves import CurveWriter
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.learner.messages import ShareProcessed
 from p2pdiloco_daemon.learner.report import ShareReport
 from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.rl.results import Results, fetch_results
+from p2pdiloco_daemon.rl.results import Results, fetch_results, with_results
+from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.diagnosis import Facts
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
+from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload, Curves
 
 POLL_S, ASK_S = 1.0, 10.0
 MEMBERS_MAX = 64
@@ -24,25 +32,41 @@ TEXT_PERIOD_S = 600.0
 logger = logging.getLogger(__name__)
 
 
-class RunRewards:
-    """Polls the members after each merge. A step counts the shares that have ended by then."""
+class RlBootstrapWorkload(BootstrapWorkload):
+    """Polls the members after each merge. A step counts the shares that have ended by then.
+
+    The constructor reads the names of the rewards from `files`, and blocks.
+    """
+
+    evaluates_loss = False
 
     def __init__(
-        self, shell: NodeShell, exchange: Exchange, curves: CurveWriter, names: Sequence[str]
+        self, shell: NodeShell, exchange: Exchange, curves: Curves, files: RunFiles
     ) -> None:
-        self.shares = ShareReport(names=names)
-        self.episodes: Sequence[Episode] = ()
-        self._shell, self._exchange, self._curves = shell, exchange, curves
+        self._shell = shell
+        self._exchange = exchange
+        self._curves = curves
+        self._shares = ShareReport(names=reward_names(files.task))
+        self._episodes: Sequence[Episode] = ()
         self._text_due_at = 0.0
 
-    async def run(self) -> None:
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        return {"rewards": self._collect_results()}
+
+    def add_sections(self, status: view.Status, now: float) -> view.Status:
+        return with_results(status, self._shares, self._episodes)
+
+    def add_facts(self, facts: Facts) -> Facts:
+        return replace(facts, learning=self._shares)
+
+    async def _collect_results(self) -> None:
         register = self._shell.node.state.registers[0]
         first = max(0, register.version)
         while True:
             await asyncio.sleep(POLL_S)
             version = max(0, register.version)
             if version < first:  # after a rollback, the steps come again
-                self.shares = ShareReport(names=self.shares.names)
+                self._shares = ShareReport(names=self._shares.names)
             elif version > first:
                 self._take(await self._ask_all(first), range(first, version))
             first = version
@@ -74,15 +98,15 @@ class RunRewards:
         chain, tokens = state.registers[0].chain, self._shell.node.strategy.tokens_merged
         for step, shares in sorted(by_step.items()):
             record = chain.record(step + 1) if chain else None
-            scalars = self.shares.take(*shares)
+            scalars = self._shares.take(*shares)
             disk.save(
                 "curves", self._curves.add, record.tokens_total if record else tokens, scalars
             )
         if answers and answers[0].episodes:
-            self.episodes = answers[0].episodes
+            self._episodes = answers[0].episodes
             if state.now >= self._text_due_at:
                 self._text_due_at = state.now + TEXT_PERIOD_S
-                text = "\n\n".join(map(_transcript, self.episodes))
+                text = "\n\n".join(map(_transcript, self._episodes))
                 disk.save("curves", self._curves.add_text, tokens, "completions", text)
 
 

@@ -1,0 +1,105 @@
+"""The workload of a node that generates text with the model in training."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+
+from aiohttp import web
+
+from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.rl.worker.report import RolloutReport
+from p2pdiloco_daemon.rl.worker.worker import (
+    Policy,
+    RolloutEvent,
+    RolloutOptions,
+    Rollouts,
+    running_rollouts,
+)
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.pressure import Serves
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.api_routes import add_api
+from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.workload.member import MemberParts, Resources, Workload
+
+
+class ServingWorkload(Workload):
+    """Runs a rollout worker, which answers the requests that `completions` receives."""
+
+    num_processes = 1
+
+    def __init__(self, parts: MemberParts, completions: Completions) -> None:
+        self.worker_report: RolloutReport | None = None
+        """None until the worker has been started."""
+        self._parts = parts
+        self._completions = completions
+        self._rollouts: Rollouts | None = None
+
+    def add_routes(self, server: web.Application) -> None:
+        if self._parts.options.rollouts:
+            add_api(server.router, self._completions.handle)
+
+    @asynccontextmanager
+    async def running(
+        self, shell: NodeShell, learner: Learner, resources: Resources
+    ) -> AsyncIterator[None]:
+        report = RolloutReport()
+        options = self._worker_options(shell.storage, resources)
+        on_event = partial(self._on_worker, report)
+        async with running_rollouts(options, on_event, resources.executor) as rollouts:
+            self.worker_report = report
+            self._rollouts = rollouts
+            self._completions.model = self._parts.signed.spec.name
+            self._completions.rollouts = rollouts
+            try:
+                yield
+            finally:
+                self._completions.rollouts = None
+
+    def serving_load(self) -> Serves | None:
+        return self.worker_report
+
+    async def stop(self) -> None:
+        if self._rollouts:
+            await self._rollouts.stop()
+
+    def add_sections(self, status: view.Status, now: float) -> view.Status:
+        report = self.worker_report
+        return replace(status, rollouts=report.status(now)) if report else status
+
+    def add_facts(self, facts: Facts) -> Facts:
+        report = self.worker_report
+        return replace(facts, rollouts_death=report.death) if report else facts
+
+    def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
+        report.take(event, asyncio.get_running_loop().time())
+
+    def _worker_options(self, storage: NodeStorage, resources: Resources) -> RolloutOptions:
+        signed = self._parts.signed
+        options = self._parts.options
+        return RolloutOptions(
+            spec=signed.spec,
+            run_id=signed.run_id,
+            fragments=storage.replica.fragments,
+            newest=partial(_newest_policy, storage),
+            device=options.device,
+            threads=resources.threads,
+            backend=options.rollout_backend,
+            preferences=options.preferences,
+            budget_bytes=resources.budget_bytes,
+            directory=str(self._parts.directory),
+            forkserver=options.forkserver,
+        )
+
+
+def _newest_policy(storage: NodeStorage) -> Policy | None:
+    """Returns the anchors as a policy, once all are held."""
+    held = [storage.replica.state(p) for p in range(len(storage.replica.fragments))]
+    states = [state for state in held if state]
+    if len(states) < len(held):
+        return None
+    return Policy(sum(state.version for state in states), [state.anchor for state in states])

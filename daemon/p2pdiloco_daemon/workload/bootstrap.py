@@ -1,0 +1,25 @@
+"""What the bootstrap peer does beside following the merges."""
+
+from collections.abc import Coroutine, Mapping
+from typing import Protocol
+
+from p2pdiloco_daemon.workload.report import WorkloadReport
+
+
+class Curves(Protocol):
+    """Writes the run's curves for TensorBoard. Its methods block."""
+
+    def add(self, tokens: int, scalars: Mapping[str, float]) -> None: ...
+    def add_text(self, tokens: int, tag: str, text: str) -> None: ...
+
+
+class BootstrapWorkload(WorkloadReport):
+    """The bootstrap peer's part in a kind of run."""
+
+    evaluates_loss = True
+    """Whether an evaluation is a held-out loss. Only then can the owner's learner take it over, and
+    only then can it judge unwitnessed merges."""
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns, by name, the work that runs until the bootstrap peer leaves."""
+        return {}

@@ -1,0 +1,85 @@
+"""What a member's node does beside training and merging."""
+
+from collections.abc import AsyncIterator, Coroutine
+from concurrent.futures import Executor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from aiohttp import ClientSession, web
+
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_daemon.learner.learner import Learner, LearnerEvent
+from p2pdiloco_daemon.learner.report import LearnerReport
+from p2pdiloco_daemon.limits.options import NodeOptions
+from p2pdiloco_daemon.peers.client import Exchange
+from p2pdiloco_daemon.provision.provisioner import Fetch
+from p2pdiloco_daemon.provision.report import ProvisionReport
+from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.shell.pressure import Serves
+from p2pdiloco_daemon.workload.report import WorkloadReport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberParts:
+    """The parts of a node that exist when it chooses its workload."""
+
+    signed: SignedSpec
+    options: NodeOptions
+    directory: Path
+    session: ClientSession
+    exchange: Exchange
+    traffic: Traffic
+    provision: ProvisionReport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resources:
+    """What a node grants the processes of its workload."""
+
+    threads: int
+    """The threads of each process."""
+    budget_bytes: int
+    """The host memory that they share with the learner."""
+    executor: Executor
+    """The daemon's worker thread, which copies tensors to them."""
+
+
+class Workload(WorkloadReport):
+    """The steps of a node's life in which a workload can take part, in their order."""
+
+    num_processes = 0
+    """The number of processes that compute beside the learner, and share the cores with it."""
+
+    async def prepare(self, fetch: Fetch) -> None:
+        """Gets the workload's own files before any others. Raises UserError."""
+
+    @asynccontextmanager
+    async def opened(self, shell: NodeShell, report: LearnerReport) -> AsyncIterator[None]:
+        """Holds what the routes need. The core is restored by now, but does not run yet."""
+        yield
+
+    def add_routes(self, server: web.Application) -> None:
+        """Adds routes to the peer API. The node calls this again for each new host."""
+
+    def on_learner(self, event: LearnerEvent) -> None:
+        """Takes an event of the learner. The first ones may come before `running`."""
+
+    @asynccontextmanager
+    async def running(
+        self, shell: NodeShell, learner: Learner, resources: Resources
+    ) -> AsyncIterator[None]:
+        """Runs the workload's processes beside the learner."""
+        yield
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns, by name, the work that runs until the node leaves."""
+        return {}
+
+    def serving_load(self) -> Serves | None:
+        """Returns the requests that the workload answers, which pacing must not delay."""
+        return None
+
+    async def stop(self) -> None:
+        """Asks the workload's processes to end, before the node says goodbye."""

@@ -1,0 +1,16 @@
+"""The part of a node's status that comes from its workload."""
+
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.diagnosis import Facts
+
+
+class WorkloadReport:
+    """Completes the status that the node's reporter has built."""
+
+    def add_sections(self, status: view.Status, now: float) -> view.Status:
+        """Returns the status with the workload's own sections."""
+        return status
+
+    def add_facts(self, facts: Facts) -> Facts:
+        """Returns the facts for the diagnosis, with those that only the workload knows."""
+        return facts
