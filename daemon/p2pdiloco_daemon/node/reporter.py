@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Protocol
 
 from p2pdiloco.display import short_id
@@ -17,9 +17,8 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport, ShareReport
+from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import run_status
-from p2pdiloco_daemon.rl.worker.report import RecentEpisodes, RolloutReport
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import Facts
@@ -30,6 +29,7 @@ from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk_space import quotes_full_disk
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.workload.report import WorkloadReport
 
 DIGEST_SHOWN = 12
 INVITE_SHOWN = 8
@@ -47,7 +47,6 @@ class OwnerView(Protocol):
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
     def accounts(self) -> Sequence[whole_run.Account]: ...
-    def rollouts(self) -> tuple[ShareReport, Sequence[view.Episode]] | None: ...
 
 
 @dataclass
@@ -64,9 +63,7 @@ class Reporter:
     """None on the bootstrap peer."""
     owner_view: OwnerView | None = None
     """Only on the bootstrap peer."""
-    rollouts: RolloutReport | None = None
-    dispatched: Callable[[], view.Dispatching] | None = None
-    """Only in an RL run."""
+    workload: WorkloadReport = field(default_factory=WorkloadReport)
     save_period_s: float | None = None
     processed_per_target: float | None = None
     """The data's tokens for each token that the run counts, where this peer knows that."""
@@ -74,7 +71,6 @@ class Reporter:
 
     def __post_init__(self) -> None:
         self.node, self.storage = self.shell.node, self.shell.storage
-        self.episodes = RecentEpisodes()
         self._rate = MergeRate()
         self._versions = MergeRate()
         """Counts merges in place of tokens."""
@@ -133,14 +129,7 @@ class Reporter:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
             if served := self.owner_view.own.news.rollouts:
                 status = replace(status, rollouts=view.Rollouts(**served))
-        if rollouts := self._rollouts():
-            shares, episodes = rollouts
-            status = replace(
-                status,
-                learning=shares.status(),
-                reward_curve=shares.rewards.points(),
-                recent_episodes=episodes,
-            )
+        status = self.workload.add_sections(status, self.now())
         if learner is None:
             return status
         return replace(
@@ -154,11 +143,6 @@ class Reporter:
             plan=self._plan(),
             pacing=self._pacing() if state.config.times.slack_steps else None,
         )
-
-    def _rollouts(self) -> tuple[ShareReport, Sequence[view.Episode]] | None:
-        if self.learner and self.spec.traits.rolls_out:
-            return self.learner.shares, tuple(self.episodes.newest_first)
-        return self.owner_view.rollouts() if self.owner_view else None
 
     def _with_core(self, status: view.Status, started: float) -> view.Status:
         state, unit = self.node.state, status.run.unit
@@ -178,8 +162,6 @@ class Reporter:
             orders=run_status.orders(state, self._label, unit),
             learning_rates=run_status.learning_rates(state, self.spec, is_script),
             defences=run_status.defences(state, self._label),
-            rollouts=self.rollouts.status(self.now()) if self.rollouts else None,
-            dispatching=self.dispatched() if self.dispatched else None,
             merges_total=state.merges,
             first_merge_s=None if first_merge_at is None else first_merge_at - started,
             term=term,
@@ -224,7 +206,6 @@ class Reporter:
         others = [m for m in members if not m.left and not self._observes(m)]
         num_alive = sum(m.alive(state.now) for m in others)
         num_ready = len(state.membership.ready(state.now))
-        rollouts = self.owner_view.rollouts() if self.owner_view else None
         disk_error = self.storage.disk.error or (learner.save_error if learner else None)
         heard = [m for m in members if m.alive(state.now) and m.heartbeat]
         facts = replace(
@@ -245,7 +226,6 @@ class Reporter:
             why_work_is_refused=state.trial.refusal,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
-            rollouts_death=self.rollouts.death if self.rollouts else None,
             disk_error=disk_error,
             is_disk_full=quotes_full_disk(disk_error),
             refusal=facts.refusal and self.with_names(facts.refusal),
@@ -257,12 +237,12 @@ class Reporter:
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
             num_silent=len(others) - num_alive,
             is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
-            learning=rollouts[0] if rollouts else None,
             uplink=1e6 * state.uplink_mb_s,
             needed_uplink=state.plan.needed_uplink if state.plan and state.cannot_help else 0.0,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
+        facts = self.workload.add_facts(facts)
         return self._with_learner(facts, learner) if learner else facts
 
     def _with_learner(self, facts: Facts, learner: LearnerReport) -> Facts:

@@ -93,7 +93,6 @@ def first_peer(name: str = "someone") -> Reported:
         ),
         accounts=lambda: [account],
         own=OwnTraining(),
-        rollouts=lambda: None,
         invite_name_of=lambda _: name,
     )
     run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]

@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace as Stub
 from typing import Any, Self
 
 import msgpack
@@ -22,6 +23,8 @@ from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node.reporter import Reporter
 from p2pdiloco_daemon.node.status import StatusBuilder
+from p2pdiloco_daemon.rl.openai.routes import Completions
+from p2pdiloco_daemon.rl.serving import ServingWorkload
 from p2pdiloco_daemon.rl.worker import worker as rollouts
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.status import view
@@ -453,10 +456,12 @@ def test_a_rollout_worker_that_is_down_is_told(tmp_path: Path) -> None:
         swarm.start(A, B)
         await swarm.train(20)
         reporter = report_of(swarm.nodes[A])
-        reporter.rollouts = RolloutReport()
+        serving = ServingWorkload(Stub(), Completions())
+        serving.worker_report = RolloutReport()
+        reporter.workload = serving
         told = "The rollout worker ended and is started again. Killed by SIGKILL."
         assert told not in reporter.status().sentence
-        reporter.rollouts.take(rollouts.Died("killed by SIGKILL", 1.0), reporter.now())
+        serving.worker_report.take(rollouts.Died("killed by SIGKILL", 1.0), reporter.now())
         assert reporter.status().sentence.startswith(told)
 
     play_swarm(tmp_path, scenario)

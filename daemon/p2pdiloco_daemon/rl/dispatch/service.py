@@ -33,7 +33,7 @@ from p2pdiloco_daemon.status import view
 
 
 class RlService:
-    """A node's services in an RL run. `node.app` sets `learner` and `rollouts` once started."""
+    """A node's services in an RL run. `rl.member` sets `learner` and `rollouts` once started."""
 
     def __init__(
         self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles, task: Task
