@@ -33,6 +33,7 @@ from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.worker_needs import shares_memory, worker_bytes
+from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, seconds_to_earn
@@ -176,7 +177,7 @@ def estimate_memory(
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
-    if worker or (spec.rl and worker is not None):
+    if worker or (workload_needs(spec).has_worker and worker is not None):
         other += _worker_host_bytes(spec)
         if shares_memory(spec, devices[0]):
             beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)
@@ -191,7 +192,9 @@ def estimate_memory(
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
     """The host memory of a whole node that trains on the CPU, and in an RL run generates."""
-    worker = _worker_host_bytes(spec) + worker_bytes(spec, fit.precision) if spec.rl else 0
+    worker = 0
+    if workload_needs(spec).has_worker:
+        worker = _worker_host_bytes(spec) + worker_bytes(spec, fit.precision)
     fixed = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
     return learner_bytes(spec, fit) + daemon_bytes(spec) + fixed + worker
 
@@ -220,6 +223,7 @@ def daemon_bytes(spec: RunSpec) -> int:
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
+    has_reference = workload_needs(spec).has_reference_policy
     return (
         sum(num_bytes for num_bytes in _buffers(spec) if not _is_paged(spec, num_bytes))
         + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
@@ -227,7 +231,8 @@ def daemon_bytes(spec: RunSpec) -> int:
         + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
         + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.autoscales else 0)
         + num_held * _payload_bytes(spec, sum(sizes))
-        + sum(sizes) * _strategy_bytes_per_parameter(spec)
+        + sum(sizes) * mixing_bytes_per_parameter(spec)
+        + (sum(sizes) * REFERENCE_BYTES_PER_PARAMETER if has_reference else 0)
     )
 
 
@@ -323,9 +328,3 @@ def _payload_bytes(spec: RunSpec, num_values: int) -> int:
     if spec.sync.adaptive:
         density = max(density, DENSITY_MAX)
     return expected_bytes(num_values, spec.sync.wire, density)
-
-
-def _strategy_bytes_per_parameter(spec: RunSpec) -> int:
-    if spec.rl:
-        return REFERENCE_BYTES_PER_PARAMETER if spec.rl.kl_weight else 0
-    return mixing_bytes_per_parameter(spec)

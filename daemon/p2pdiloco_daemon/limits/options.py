@@ -11,6 +11,7 @@ from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
 from p2pdiloco_daemon.limits.backends import TORCH, why_not_vllm
+from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 
@@ -60,7 +61,7 @@ class NodeOptions:
 
     def worker(self, spec: RunSpec) -> str:
         """Returns the backend of the node's rollout worker; empty if it has none."""
-        if not (self.rollouts or spec.traits.rolls_out):
+        if not (self.rollouts or workload_needs(spec).has_worker):
             return ""
         return TORCH if why_not_vllm(spec) else self.rollout_backend
 

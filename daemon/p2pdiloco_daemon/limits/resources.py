@@ -43,6 +43,7 @@ from p2pdiloco_daemon.limits.estimates import (
 from p2pdiloco_daemon.limits.obstacles import Obstacle, ShortageError
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
+from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
@@ -74,7 +75,7 @@ def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
     if spec.features.counts_worker_memory:
         return memory_to_join(spec, options)
     needs = estimate_memory(spec, _devices(options), options.preferences, options.is_sharded, None)
-    worker = former_worker_bytes(spec) if spec.rl else 0
+    worker = former_worker_bytes(spec) if workload_needs(spec).has_worker else 0
     return replace(needs, other_bytes=needs.other_bytes + worker)
 
 

@@ -23,6 +23,7 @@ from p2pdiloco.models.fit import (
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH, VLLM
+from p2pdiloco_daemon.limits.workload_needs import workload_needs
 
 CACHE_BYTES_MIN = 1 << 28
 """The least limit of the KV cache, which is allocated only as needed."""
@@ -67,10 +68,11 @@ def plan_worker(
     least = worker_bytes(spec, fit.precision, device.traits, backend)
     spare = USABLE_SHARE * device.free_bytes - learner_bytes(spec, fit, device.traits) - least
     each = trajectory_bytes(spec, fit.precision, device.traits)
-    num_useful = num_rows + (spec.rl.num_groups * spec.rl.group_size if spec.rl else num_rows)
+    num_trajectories = workload_needs(spec).num_step_trajectories
+    num_useful = num_rows + (num_trajectories or num_rows)
     counted = CACHED_TRAJECTORIES * each
     context = _sequence_bytes(spec, config_sizes(spec).num_positions, fit.precision, device.traits)
-    useful = max(num_useful * each, context if backend == TORCH and not spec.rl else 0)
+    useful = max(num_useful * each, context if backend == TORCH and not num_trajectories else 0)
     cache = min(counted + int(SPARE_SHARE * max(0, spare)), useful)
     cache = max(CACHE_BYTES_MIN, counted, cache)
     return WorkerPlan(fit.precision, cache, least - counted + cache)
@@ -101,7 +103,7 @@ def worker_bytes(
     sizes, is_cpu = config_sizes(spec), traits.kind == "cpu"
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
     is_mapped = is_cpu and precision == stored_precision(spec) == "bf16"
-    has_own_base = not is_mapped and (backend == TORCH or spec.rl is not None)  # also for replays
+    has_own_base = not is_mapped and (backend == TORCH or workload_needs(spec).replays)
     weights += (has_own_base + (backend == VLLM)) * frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":  # it widens embedding and head
         weights += 2 * sizes.num_end_values

@@ -9,6 +9,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.estimates import estimate_memory
 from p2pdiloco_daemon.limits.worker_needs import plan_learner
+from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
@@ -56,9 +57,10 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
         is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
         free -= needs.other_bytes if traits.shares_host_memory else 0
         device = Device(free, traits.precision if is_large else "float32", traits=traits)
-        fit = (
-            plan_learner(spec, device, wanted, TORCH) if spec.rl else plan_fit(spec, device, wanted)
-        )
+        if workload_needs(spec).has_worker:
+            fit = plan_learner(spec, device, wanted, TORCH)
+        else:
+            fit = plan_fit(spec, device, wanted)
         wanted = Preferences(precision=fit.precision)
         needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
     return Admission(

@@ -1,0 +1,34 @@
+"""Describes a run's workload in the terms that the estimates of memory need.
+
+It follows from the spec alone, so a node knows it before it has chosen its `Workload`.
+"""
+
+from dataclasses import dataclass
+
+from p2pdiloco.spec import RunSpec
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkloadNeeds:
+    """The defaults are those of a run that learns from data."""
+
+    has_worker: bool = False
+    """Whether every node has a rollout worker, and not only one that was asked to serve."""
+    num_step_trajectories: int = 0
+    """The trajectories of one step, whose prefixes a worker's cache should hold."""
+    replays: bool = False
+    """Whether a worker replays the turns of others, for which it needs the model in torch."""
+    has_reference_policy: bool = False
+    """Whether the learner keeps an older copy of the trained weights, for a KL term."""
+
+
+def workload_needs(spec: RunSpec) -> WorkloadNeeds:
+    rl = spec.rl
+    if rl is None:
+        return WorkloadNeeds()
+    return WorkloadNeeds(
+        has_worker=True,
+        num_step_trajectories=rl.num_groups * rl.group_size,
+        replays=True,
+        has_reference_policy=bool(rl.kl_weight),
+    )
