@@ -82,6 +82,7 @@ RENAMED = {
     "protocol.state:NodeState": "strategies.quorum.state:QuorumState",
     "protocol.state:Post": "Lease",
     "protocol.state:REST_MAX_S": "strategies.quorum.state:REST_MAX_S",
+    "rollout.policy:cast": "models.presets:cast",
     "rollout.verify:Referee": "TieBreaker",
     "simulation.byzantine:Forger": "InvalidRecordSender",
     "simulation.byzantine:Liar": "InvalidSender",

@@ -22,7 +22,7 @@ from benchmarks.rollouts.variants import with_engine
 from benchmarks.rollouts.workload import Policy
 from p2pdiloco.models.accelerators import has_native_bf16
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.rollout.policy import cast
+from p2pdiloco.models.presets import cast
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 

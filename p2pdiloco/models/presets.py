@@ -110,6 +110,14 @@ def has_adapter(model: torch.nn.Module) -> bool:
     return hasattr(model, "peft_config")
 
 
+def cast(model: torch.nn.Module, dtype: torch.dtype) -> None:
+    """Casts the weights, also those of an adapter. A weight that has this type or is quantized is
+    not copied, and buffers such as RoPE's frequencies keep their precision."""
+    for parameter in model.parameters():
+        if parameter.is_floating_point():
+            parameter.data = parameter.data.to(dtype)
+
+
 def trained_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """The tensors that make up the fragments: under an adapter its own, else all."""
     return {

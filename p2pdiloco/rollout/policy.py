@@ -1,4 +1,4 @@
-"""Validates requests against a model, and casts and replaces its weights."""
+"""Validates requests against a model, and replaces its weights."""
 
 from collections.abc import Mapping
 
@@ -24,14 +24,6 @@ def require_answerable(model: PreTrainedModel, request: Request) -> None:
         raise ValueError(
             f"the prompt has a token that is not one of the {vocabulary} that the model knows"
         )
-
-
-def cast(model: PreTrainedModel, dtype: torch.dtype) -> None:
-    """Casts the weights, also those of an adapter. A weight that has this type or is quantized is
-    not copied, and buffers such as RoPE's frequencies keep their precision."""
-    for parameter in model.parameters():
-        if parameter.is_floating_point():
-            parameter.data = parameter.data.to(dtype)
 
 
 @torch.inference_mode()

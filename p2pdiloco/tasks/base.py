@@ -29,10 +29,10 @@ from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.fit import Fit, Precision, product_type
+from p2pdiloco.models.presets import cast
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.rollout.policy import cast
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
 

@@ -7,6 +7,7 @@ import argparse
 from contextlib import suppress
 from functools import partial
 
+from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
 from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.options.numbers import count_of
@@ -20,7 +21,6 @@ from p2pdiloco_daemon.cli.options.tunnel import add_tunnel_option
 from p2pdiloco_daemon.cli.runs.local_runs import add_run_choice
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, SERVE_HOURS_MAX
-from p2pdiloco_daemon.rl.user_code.consent import digest_prefix
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option

@@ -20,10 +20,9 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.presets import trained_parameters
+from p2pdiloco.models.presets import cast, trained_parameters
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
-from p2pdiloco.rollout.policy import cast
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
 from p2pdiloco.rollout.sampling import Sampling, compare, noise_key
 from p2pdiloco.rollout.suffix import SuffixDrafter

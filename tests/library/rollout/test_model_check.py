@@ -12,11 +12,11 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.presets import cast
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.rollout import attention, model_check
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.packed import num_positions
-from p2pdiloco.rollout.policy import cast
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.rollout.verify import canonical_logits, plain_logits

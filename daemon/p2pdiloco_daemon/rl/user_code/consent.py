@@ -1,10 +1,8 @@
 """A member's consent to run a task's code, per digest and node directory."""
 
-import argparse
 import asyncio
 import errno
 import os
-import re
 import sys
 import termios
 from contextlib import suppress
@@ -13,20 +11,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 
 AGREED_FILE = "allowed-code"
-PREFIX_DIGITS_MIN = 12
-"""The shortest digest prefix, as in the short ids of git and Docker."""
 _ANSWER_BYTES = 1024
-
-
-def digest_prefix(text: str) -> str:
-    """argparse type of `--allow-code`."""
-    digits = text.strip().lower().removeprefix("sha256:")
-    if not re.fullmatch(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},64}}", digits):
-        raise argparse.ArgumentTypeError(
-            f"expected the SHA-256 of the run's code, or at least its first {PREFIX_DIGITS_MIN} "
-            f"hex digits, got {text!r:.80}"
-        )
-    return digits
 
 
 async def require_consent(directory: Path, code: Path, digest: str, allowed: str | None) -> None:

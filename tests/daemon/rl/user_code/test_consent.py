@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
 from p2pdiloco_daemon.rl.user_code import consent
-from p2pdiloco_daemon.rl.user_code.consent import AGREED_FILE, digest_prefix, require_consent
+from p2pdiloco_daemon.rl.user_code.consent import AGREED_FILE, require_consent
 
 DIGEST, OTHER = "ab" * 32, "cd" * 32
 
