@@ -17,7 +17,7 @@ suits a replica only if no other is expected to end the trajectory sooner, waiti
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Generator, Iterator, Sequence, Set
 from dataclasses import dataclass
 from typing import Literal, Protocol, TypeAlias
 
@@ -34,7 +34,7 @@ are rough, and a move makes one history be computed twice."""
 
 REFUSALS_MAX = 8
 """A replica is found unsuitable for at most this many new turns, and as many resumed ones, per
-decision. This bounds the decision's cost."""
+pass over the pairs. This bounds the cost of a decision."""
 
 Order: TypeAlias = Literal["short first", "long first", "by use"]
 Key: TypeAlias = tuple[float, ...]
@@ -138,19 +138,41 @@ def pairs(
 
     The candidates of a queue are alike, so only its first is ranked. A pair is considered only if
     its queue's index is in `new_queues`, or its replica in `new_replicas`.
+
+    A replica refuses a turn because another is better, which the next placement may change. The
+    passes therefore repeat until one has placed nothing, and every refused turn has been offered to
+    all replicas.
     """
-    rankings = [
-        _Ranking(queues, range(len(queues)) if r.name in new_replicas else new_queues, r, form)
-        for r in replicas
-    ]
+    offers = [set(range(len(queues)) if r.name in new_replicas else new_queues) for r in replicas]
+    while True:
+        rankings = [
+            _Ranking(queues, sorted(offer), replica, form)
+            for offer, replica in zip(offers, replicas, strict=True)
+        ]
+        has_placed = yield from _one_pass(rankings, form)
+        refused = {index for ranking in rankings for index in ranking.refused if queues[index]}
+        is_offered_to_all = all(refused <= offer for offer in offers)
+        if not refused or (is_offered_to_all and not has_placed):
+            return
+        for offer in offers:
+            offer.update(refused)
+
+
+def _one_pass(
+    rankings: Sequence["_Ranking"], form: Form
+) -> Generator[tuple[Candidate, Replica], None, bool]:
+    """Yields the best pair or refuses it, until none is left. Returns whether it has yielded."""
+    has_placed = False
     while choices := [r for r in rankings if r.best is not None]:
         chosen = max(choices, key=lambda r: r.best or ())
         queue = chosen.queue
         if form.suits(queue[0], chosen.replica):
             yield queue.popleft(), chosen.replica
+            has_placed = True
             chosen.rank()
         else:
             chosen.refuse()
+    return has_placed
 
 
 class _Ranking:
@@ -184,6 +206,11 @@ class _Ranking:
     def queue(self) -> deque[Candidate]:
         """The queue of the best pair."""
         return self._queues[-self._ranked[-1][2]]
+
+    @property
+    def refused(self) -> set[int]:
+        """The indexes of the queues that this replica has refused."""
+        return self._refused[True] | self._refused[False]
 
     def rank(self) -> None:
         """Recomputes the ranking after a placement."""

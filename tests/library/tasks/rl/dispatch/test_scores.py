@@ -133,3 +133,20 @@ def test_speed_is_linear_between_what_was_measured_and_proportional_beyond() -> 
     assert [here.token_s(b) for b in (1, 2, 4, 10, 32)] == pytest.approx(
         [0.01, 0.01 + 0.01 / 3, 0.02, 0.035, 0.1]
     )
+
+
+def test_a_refused_pair_is_placed_as_soon_as_the_other_replica_has_become_slower() -> None:
+    by_batch = replace(load(rows=32), token_s=((1, 0.01),))
+    replicas = [Replica(name, by_batch, 0.01) for name in (ALICE, BOB)]
+    queues = [deque(candidate(need(i)) for i in range(64))]
+    form = Swarm("by use", replicas, 64, 0.0)
+    for chosen, where in pairs(queues, replicas, form, [0], {ALICE, BOB}):
+        where.place(chosen.need, 0, 0.0)
+    assert [each.num_generating for each in replicas] == [32, 32]
+
+
+def test_a_turn_that_one_replica_refuses_is_offered_to_the_better_one_at_once() -> None:
+    replicas = [replica(ALICE), Replica(BOB, load(speed=10.0), 0.01)]
+    queues = [deque([candidate(need(0))])]
+    form = Swarm("by use", replicas, 1, 0.0)
+    assert [where.name for _chosen, where in pairs(queues, replicas, form, [], {ALICE})] == [BOB]
