@@ -76,7 +76,7 @@ def dispatcher(
     of: Step | None = None, rules: Rules | None = None, workers: Iterable[PeerId] = (ALICE,)
 ) -> tuple[Placement, list[Action]]:
     """At time 0, after these workers have reported."""
-    placement = Placement(of or step(), rules or Rules(), 0.0)
+    placement = Placement(of or step(), rules or Rules(), 0.0, ask=[])
     actions = [a for worker in workers for a in placement.handle(report(worker), 0.0)]
     return placement, actions
 

@@ -98,6 +98,7 @@ class Worker:
     manner: str = "honest"
     turn_s: float = 1.0
     check_s: float = 0.01
+    num_rows: int = 4
     is_up: bool = True
     version: int = 0
     num_unsent: int = 0
@@ -125,7 +126,7 @@ class Worker:
         if self.manner == "claims ends":
             held = tuple(replace(of, holding=Holding.ENDED, turn=_before(of)) for of in held)
         load = Load(
-            num_rows=4,
+            num_rows=self.num_rows,
             cache_tokens=1 << 16,
             prefill_tokens_per_s=1e4,
             token_s=((1, self.turn_s),),

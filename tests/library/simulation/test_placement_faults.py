@@ -55,7 +55,7 @@ class World:
         self.loss = loss
         self.lengths = [self.rng.randint(1, 6) for _ in range(STEP.num_trajectories)]
         self.rules = rules
-        self.placement = Placement(STEP, rules, 0.0)
+        self.placement = Placement(STEP, rules, 0.0, ask=[])
         self.machines = {PeerId(f"w{i}"): Machine(PeerId(f"w{i}")) for i in range(num_workers)}
         self.given_up: list[GiveUp] = []
         self.out: dict[int, PeerId] = {}

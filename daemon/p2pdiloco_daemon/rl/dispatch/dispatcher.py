@@ -149,7 +149,10 @@ class Dispatcher:
         self._rollout = rollout = StepRollout(
             step, self._rules, self._swarm, self._worker_of, self._reputation, checker
         )
+        now = asyncio.get_running_loop().time
+        began = now()
         await rollout.run()
+        self._rules = self._rules.after_step_of(now() - began)
         groups = rollout.buffer.ended() or await self._pass_over(step)
         recheck = partial(self._recheck, rollout)
         self._sender = ShareSender(

@@ -31,6 +31,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     GiveUp,
     Held,
     Holding,
+    Load,
     LoadReported,
     Place,
     Step,
@@ -42,6 +43,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnReady,
     TurnRevoked,
     Withdraw,
+    WorkerInstalling,
     WorkerLost,
 )
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory, grown
@@ -64,8 +66,10 @@ ROWS_MAX = 64
 """This caps the rows that a worker claims, and so the turns that can wait on it."""
 POLL_S = 0.5
 """The interval between load requests to a worker."""
+INSTALL_POLL_S = 0.1
+"""The interval while a worker installs the step's weights, since turns are waiting for it."""
 LOAD_S = 4.0
-"""The timeout of a load request."""
+"""The timeout of a load request. A silent worker delays the start of a step by so much."""
 MISSED_POLLS_MAX = 2
 """A worker is lost after this many unanswered load requests in a row."""
 COLLECT_S = 10.0
@@ -121,11 +125,12 @@ class StepRollout:
     async def run(self) -> None:
         """Returns when every trajectory has ended or been given up."""
         async with asyncio.TaskGroup() as tasks:
-            found = await self._take_over()
-            self._placement = Placement(self.step, self._rules, self._now())
-            for event in found:
-                self._inbox.put_nowait(event)
-            self._start(tasks, self._watch(tasks), "watch workers")
+            reports = await self._take_over()
+            workers = [report.worker for report in reports]
+            self._placement = Placement(self.step, self._rules, self._now(), ask=workers)
+            for report in reports:
+                self._inbox.put_nowait(report)
+            self._start(tasks, self._watch(tasks, self._placement), "watch workers")
             try:
                 await self._event_loop(tasks, self._placement)
             finally:
@@ -212,7 +217,7 @@ class StepRollout:
 
     # ---------------------------------------------------------------- worker liveness
 
-    async def _watch(self, tasks: asyncio.TaskGroup) -> None:
+    async def _watch(self, tasks: asyncio.TaskGroup, placement: Placement) -> None:
         while True:
             workers = self._swarm.workers()[:WORKERS_MAX]
             for worker in sorted(self._present.difference(workers)):
@@ -220,8 +225,18 @@ class StepRollout:
             for worker in workers:
                 if worker not in self._polling and self._reputation.may_ask(worker, self._now()):
                     self._polling.add(worker)
-                    self._start(tasks, self._poll(worker), f"load of {worker}")
+                    self._start(tasks, self._follow(worker, placement), f"load of {worker}")
             await asyncio.sleep(POLL_S)
+
+    async def _follow(self, worker: PeerId, placement: Placement) -> None:
+        """Polls a worker once, or repeatedly while the placement waits for its install."""
+        try:
+            await self._poll(worker)
+            while placement.waits_for_install(worker) and worker not in self._present:
+                await asyncio.sleep(INSTALL_POLL_S)
+                await self._poll(worker)
+        finally:
+            self._polling.discard(worker)
 
     async def _poll(self, worker: PeerId) -> None:
         try:
@@ -238,19 +253,24 @@ class StepRollout:
         else:
             self._missed_polls.pop(worker, None)
             self._on_load(worker, status)
-        finally:
-            self._polling.discard(worker)
 
     def _on_load(self, worker: PeerId, status: WorkerLoad) -> None:
+        if self._is_installing(status) and worker not in self._present:
+            return
         if status.version != self.step.number:
             self._lost(worker, f"it has policy {status.version}")
         elif self._reputation.may_ask(worker, self._now()):
             self._present.add(worker)
             self._inbox.put_nowait(_reported(worker, status, ()))
 
+    def _is_installing(self, status: WorkerLoad) -> bool:
+        """A worker that is further behind than one step is not expected soon."""
+        return status.version == self.step.number - 1
+
     def _lost(self, worker: PeerId, reason: str) -> None:
         """Moves the worker's turns to others, until it reports again."""
-        if worker not in self._present:
+        is_expected = self._placement is not None and self._placement.waits_for_install(worker)
+        if worker not in self._present and not is_expected:
             return
         self._present.discard(worker)
         for (owner, _turn), play in list(self._turns.items()):
@@ -379,8 +399,9 @@ class StepRollout:
 
     # ---------------------------------------------------------------- taking over
 
-    async def _take_over(self) -> list[Event]:
-        """Finds the workers, then fetches and verifies what they already hold of the step."""
+    async def _take_over(self) -> list[LoadReported | WorkerInstalling]:
+        """Finds the workers, then fetches and verifies what they already hold of the step. Returns
+        one report for each worker that has the step's weights or is installing them."""
         loads: dict[PeerId, WorkerLoad] = {}
         kept: dict[PeerId, list[Held]] = {}
         fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
@@ -388,15 +409,22 @@ class StepRollout:
             async with asyncio.timeout(COLLECT_S):
                 async with asyncio.TaskGroup() as tasks:
                     for worker in self._swarm.workers()[:WORKERS_MAX]:
-                        tasks.create_task(self._first_poll(worker, loads))
+                        if self._reputation.may_ask(worker, self._now()):
+                            tasks.create_task(self._first_poll(worker, loads))
                 async with asyncio.TaskGroup() as tasks:
                     for trajectory, claims in self._claims(loads).items():
                         tasks.create_task(self._fetch(trajectory, claims, kept, fetches))
         except TimeoutError:
             logger.info("not all that workers hold of step %d could be had", self.step.number)
         self._log_takeover()
-        self._present.update(loads)
-        return [_reported(worker, load, kept.get(worker, ())) for worker, load in loads.items()]
+        reports: list[LoadReported | WorkerInstalling] = []
+        for worker, status in loads.items():
+            if self._is_installing(status):
+                reports.append(WorkerInstalling(worker, status.load, status.rtt_s))
+            else:
+                self._present.add(worker)
+                reports.append(_reported(worker, status, kept.get(worker, ())))
+        return reports
 
     async def _first_poll(self, worker: PeerId, loads: dict[PeerId, WorkerLoad]) -> None:
         try:
@@ -405,9 +433,10 @@ class StepRollout:
         except Expected as error:
             logger.debug("no load of %s: %s", worker, error)
             return
-        is_asked = self._reputation.may_ask(worker, self._now())
-        if status.version == self.step.number and is_asked:
+        if status.version == self.step.number:
             loads[worker] = status
+        elif self._is_installing(status):
+            loads[worker] = replace(status, load=_checked(status.load, ()))
 
     def _claims(self, loads: Mapping[PeerId, WorkerLoad]) -> dict[int, list[tuple[PeerId, Held]]]:
         """Lists the workers that claim to hold each trajectory, the furthest first."""
@@ -497,8 +526,12 @@ def _num_turns(held: Held) -> int:
 
 
 def _reported(worker: PeerId, status: WorkerLoad, held: Sequence[Held]) -> LoadReported:
-    load = replace(status.load, num_rows=min(status.load.num_rows, ROWS_MAX), held=tuple(held))
-    return LoadReported(worker, load, status.rtt_s)
+    return LoadReported(worker, _checked(status.load, held), status.rtt_s)
+
+
+def _checked(load: Load, held: Sequence[Held]) -> Load:
+    """Caps the rows that a worker claims, and replaces its held turns by the verified ones."""
+    return replace(load, num_rows=min(load.num_rows, ROWS_MAX), held=tuple(held))
 
 
 def _describe(error: BaseException) -> str:

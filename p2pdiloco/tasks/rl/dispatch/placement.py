@@ -13,6 +13,10 @@ different speed: always within windows and cache, and a turn goes elsewhere than
 is cached, or to a slow replica, only if the trajectory is estimated to end sooner that way. Either
 way a trajectory moves between two turns only.
 
+Nothing is placed before all workers have reported, or else the first would get a whole small step.
+A worker that is still installing the step's weights takes part in that first decision. Its turns
+are reserved, while the others begin theirs. They go to the others if it takes too long.
+
 State is soft. A dispatcher that takes over in mid-step starts from nothing but the step, waits for
 what the workers report to hold, or for `COLLECT_S`, and resumes from the furthest that is known of
 each trajectory; what nobody holds starts over and comes out the same (turns.py). At any time a turn
@@ -22,8 +26,8 @@ counts if it is further than what is known, whoever brings it, so none counts tw
 import math
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Literal, assert_never
+from dataclasses import dataclass, replace
+from typing import Literal, Self, assert_never
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
@@ -52,6 +56,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnReady,
     TurnRevoked,
     Withdraw,
+    WorkerInstalling,
     WorkerLost,
 )
 
@@ -59,6 +64,13 @@ TRIES_MAX = 4
 """A turn that has failed on four workers is more likely at fault than they are."""
 COLLECT_S = 5.0
 """A new dispatcher waits this long for load reports, a few of their intervals."""
+INSTALL_WAIT_SHARE = 0.15
+"""Turns stay reserved for this share of the last step's rollouts. A worker that never gets the
+weights can delay a step by so much, which is less than the loss of one worker in five."""
+INSTALL_WAIT_S_MIN = 2.0
+"""A merge may take this long to travel, however short the steps are (planning/rollouts.py)."""
+INSTALL_WAIT_S_MAX = 30.0
+"""This bounds the wait after a step that a failure has made long."""
 PATIENCE = 4.0
 """A turn times out at this multiple of its estimate."""
 TURN_S_MIN = 120.0
@@ -87,6 +99,13 @@ class Rules:
     turns_max: int = 64
     tokens_max: int = 1 << 16
     step_s_max: float = 3600.0
+    install_wait_s: float = INSTALL_WAIT_S_MIN
+    """Turns stay reserved for an installing worker so long after another has the weights."""
+
+    def after_step_of(self, rollouts_s: float) -> Self:
+        """Returns the rules for the step that follows one whose rollouts took so long."""
+        wait_s = max(INSTALL_WAIT_S_MIN, INSTALL_WAIT_SHARE * rollouts_s)
+        return replace(self, install_wait_s=min(wait_s, INSTALL_WAIT_S_MAX))
 
 
 class Placement:
@@ -96,10 +115,9 @@ class Placement:
     Actions on one worker must reach it in their order, or not at all.
     """
 
-    def __init__(
-        self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId] = ()
-    ) -> None:
-        """`ask` lists the workers whose reports to wait for when taking over in mid-step."""
+    def __init__(self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId]) -> None:
+        """`ask` lists all workers that are known at the start. Nothing is placed until each has
+        reported or is lost, or `COLLECT_S` have passed."""
         self.step = step
         self.trajectories = trajectories_of(step, now)
         for trajectory in self.trajectories:
@@ -110,6 +128,10 @@ class Placement:
         self._replicas: dict[PeerId, Replica] = {}
         self._unreported = set(ask)
         self._collect_until = now + COLLECT_S
+        self._installing: set[PeerId] = set()
+        """Replicas that lack the step's weights. Turns placed there are only reserved."""
+        self._reserved_until = math.inf
+        """The end of the reservations, which is set when the first worker has the weights."""
         self._ends = now + rules.step_s_max
         self._reviewed = -math.inf
         self._new_replicas: set[PeerId] = set()
@@ -127,11 +149,17 @@ class Placement:
         if self.is_done:
             return None
         deadlines = [t.deadline for t in self.trajectories if t.deadline is not None]
+        if self._installing:
+            deadlines.append(self._reserved_until)
         if self._unreported:
             deadlines.append(self._collect_until)
         elif self._replicas and any(t.stage is TrajectoryStage.WAITING for t in self.trajectories):
             deadlines.append(self._reviewed + REVIEW_S)
         return min([self._ends, *deadlines])
+
+    def waits_for_install(self, worker: PeerId) -> bool:
+        """Whether the worker is still expected to install the step's weights."""
+        return worker in self._installing
 
     def handle(self, event: Event, now: float) -> list[Action]:
         """Applies an event and returns the actions. Stale events and other steps' are ignored."""
@@ -145,6 +173,8 @@ class Placement:
         match event:
             case LoadReported():
                 yield from self._load_reported(event, now)
+            case WorkerInstalling():
+                self._worker_installing(event)
             case TurnFinished():
                 yield from self._turn_finished(event, now)
             case TurnFailed():
@@ -164,6 +194,7 @@ class Placement:
 
     def _worker_lost(self, worker: PeerId, reason: str, now: float) -> Iterator[Action]:
         self._unreported.discard(worker)
+        self._installing.discard(worker)
         self._replicas.pop(worker, None)
         for trajectory in self.trajectories:
             if trajectory.worker == worker:
@@ -179,8 +210,22 @@ class Placement:
         replica.reported(event.load, event.rtt_s)
         self._unreported.discard(event.worker)
         self._new_replicas.add(event.worker)
+        self._reserved_until = min(self._reserved_until, now + self._rules.install_wait_s)
+        if event.worker in self._installing:
+            self._installing.remove(event.worker)
+            for trajectory in self.trajectories:
+                if trajectory.worker == event.worker:
+                    expected_s = replica.turn_s(self._need(trajectory), now)
+                    yield self._send(trajectory, replica, expected_s, now)
         for held in event.load.held:
             yield from self._on_progress(held, event.worker, now)
+
+    def _worker_installing(self, event: WorkerInstalling) -> None:
+        """Only a worker's first report can earn it a reservation."""
+        if event.worker in self._unreported:
+            self._unreported.remove(event.worker)
+            self._installing.add(event.worker)
+            self._replicas[event.worker] = Replica(event.worker, event.load, event.rtt_s)
 
     def _turn_finished(self, event: TurnFinished, now: float) -> Iterator[Action]:
         trajectory = self._trajectory(event.turn)
@@ -298,6 +343,9 @@ class Placement:
     def _overdue(self, now: float) -> Iterator[Action]:
         if now >= self._collect_until:
             self._unreported.clear()
+        if now >= self._reserved_until:
+            for worker in sorted(self._installing):
+                yield from self._worker_lost(worker, "it lacks the step's weights", now)
         for trajectory in self.trajectories:
             if now >= self._ends and trajectory.is_open:
                 yield from self._give_up(trajectory, "the step's time is up", now)
@@ -362,7 +410,7 @@ class Placement:
             if replica is None:
                 replica = min(self._replicas.values(), key=lambda r: (r.num_generating, r.name))
             if replica.num_generating < QUEUED_PER_ROW * replica.load.num_rows:
-                yield self._place(trajectory, replica, now)
+                yield from self._place(trajectory, replica, now)
 
     def _scored(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
         """Places the best pairs of turn and replica while slots are free."""
@@ -373,7 +421,7 @@ class Placement:
         queues = self._queues(waiting, now)
         new = [i for i, q in enumerate(queues) if q[0].need.trajectory in self._new_waiting]
         for candidate, replica in pairs(queues, replicas, form, new, self._new_replicas):
-            yield self._place(self.trajectories[candidate.need.trajectory], replica, now)
+            yield from self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
     def _queues(self, waiting: Sequence[Trajectory], now: float) -> list[deque[Candidate]]:
         """Returns one queue per resumed trajectory, and one per group for new trajectories."""
@@ -398,13 +446,21 @@ class Placement:
             waited if trajectory.turn > 0 and waited > self._rules.wait_s_max else 0.0,
         )
 
-    def _place(self, trajectory: Trajectory, replica: Replica, now: float) -> Place:
+    def _place(self, trajectory: Trajectory, replica: Replica, now: float) -> Iterator[Place]:
         need = self._need(trajectory)
         computed = trajectory.computed if trajectory.home == replica.name else 0
         expected_s = max(replica.turn_s(need, now), replica.cycle_s)
         replica.place(need, computed, now)
         trajectory.stage, trajectory.since = TrajectoryStage.GENERATING, now
         trajectory.worker = trajectory.home = replica.name
+        if replica.name not in self._installing:
+            yield self._send(trajectory, replica, expected_s, now)
+
+    def _send(
+        self, trajectory: Trajectory, replica: Replica, expected_s: float, now: float
+    ) -> Place:
+        """Starts a placed turn. Only now does it count as a try, and get a deadline."""
+        trajectory.since = now
         trajectory.tries += 1
         trajectory.deadline = now + max(self._rules.turn_s_min, PATIENCE * expected_s)
         return Place(replica.name, turn_id(self.step, trajectory))

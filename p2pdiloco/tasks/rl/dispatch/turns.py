@@ -98,6 +98,16 @@ class LoadReported:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkerInstalling:
+    """At the start of the step, a worker still has the weights of the step before. `LoadReported`
+    follows once it has installed the new ones."""
+
+    worker: PeerId
+    load: Load
+    rtt_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class TurnFinished:
     """Answers Place: the turn is generated, the environment acts. `num_tokens` of the trajectory
     now; `num_reused` of its prompt did not have to be computed."""
@@ -156,6 +166,7 @@ class TimePassed:
 
 Event = (
     LoadReported
+    | WorkerInstalling
     | TurnFinished
     | TurnFailed
     | TurnReady

@@ -20,7 +20,14 @@ from placement_builders import (
     turn,
 )
 
-from p2pdiloco.tasks.rl.dispatch.placement import COLLECT_S, TRIES_MAX, Placement, Rules
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.dispatch.placement import (
+    COLLECT_S,
+    INSTALL_WAIT_S_MIN,
+    TRIES_MAX,
+    Placement,
+    Rules,
+)
 from p2pdiloco.tasks.rl.dispatch.trajectories import TrajectoryStage
 from p2pdiloco.tasks.rl.dispatch.turns import (
     Event,
@@ -34,6 +41,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnReady,
     TurnRevoked,
     Withdraw,
+    WorkerInstalling,
     WorkerLost,
 )
 
@@ -51,7 +59,7 @@ def test_a_trajectory_is_placed_turn_by_turn_to_its_end() -> None:
 
 
 def test_nothing_is_placed_while_nobody_is_there() -> None:
-    placement = Placement(step(), Rules(), 0.0)
+    placement = Placement(step(), Rules(), 0.0, ask=[])
     assert placement.handle(TimePassed(), 1.0) == []
     assert after(placement, report(BOB)) == [Place(BOB, turn(0))]
 
@@ -85,7 +93,7 @@ def test_a_full_replica_gets_no_more_than_its_rows() -> None:
 
 
 def test_while_all_replicas_are_full_the_dispatcher_sleeps() -> None:
-    placement = Placement(step(10, 1), WAR, 0.0)
+    placement = Placement(step(10, 1), WAR, 0.0, ask=[])
     after(placement, report(ALICE, load(rows=2)), now=0.0)
     for now in (0.5, 1.0, 1.5):
         after(placement, TimePassed(), now=now)
@@ -108,12 +116,12 @@ def test_what_acts_keeps_its_place_in_the_window() -> None:
 
 
 def test_a_cache_that_is_full_takes_no_new_trajectory() -> None:
-    placement = Placement(step(4, 1), Rules(), 0.0)
+    placement = Placement(step(4, 1), Rules(), 0.0, ask=[])
     assert len(after(placement, report(ALICE, load(cache=500)))) == 2
 
 
 def test_a_trajectory_too_long_for_the_cache_still_runs_alone() -> None:
-    placement = Placement(step(2, 1), Rules(), 0.0)
+    placement = Placement(step(2, 1), Rules(), 0.0, ask=[])
     assert len(after(placement, report(ALICE, load(cache=50)))) == 1
 
 
@@ -139,7 +147,7 @@ def test_a_trajectory_moves_to_where_it_ends_clearly_sooner_between_two_turns() 
 
 
 def test_a_turn_that_waits_at_a_full_home_is_taken_by_another() -> None:
-    placement = Placement(step(1, 2), Rules(), 0.0)
+    placement = Placement(step(1, 2), Rules(), 0.0, ask=[])
     waits = load(rows=1, held=[held(0, 1, Holding.GENERATING), held(1, 1, Holding.READY)])
     assert after(placement, report(ALICE, waits)) == []
     assert after(placement, report(BOB, load(rows=1))) == [Place(BOB, turn(1, 1))]
@@ -294,7 +302,7 @@ def test_a_worker_that_was_lost_may_come_back() -> None:
 
 def test_an_overdue_turn_goes_before_one_that_is_cached_better() -> None:
     for wait_s_max, chosen in ((100.0, 1), (5.0, 0)):
-        placement = Placement(step(1, 3), Rules(wait_s_max=wait_s_max), 0.0)
+        placement = Placement(step(1, 3), Rules(wait_s_max=wait_s_max), 0.0, ask=[])
         busy = [held(2, 0, Holding.GENERATING), held(1, 2, Holding.ACTING)]
         after(placement, report(ALICE, load(rows=1, held=busy)), ready(0, 1), now=0.0)
         after(placement, ready(1, 3), now=9.0)
@@ -335,7 +343,7 @@ def test_a_prompt_that_leaves_no_room_for_an_answer_is_given_up_at_once() -> Non
 
 @pytest.mark.parametrize(("observed", "num_begun"), [(10, 3), (200, 1), (400, 0)])
 def test_a_trajectory_begins_only_if_all_have_room_to_grow(observed: int, num_begun: int) -> None:
-    placement = Placement(step(1, 4), Rules(), 0.0)
+    placement = Placement(step(1, 4), Rules(), 0.0, ask=[])
     after(placement, report(ALICE, load(cache=110)), finished(ALICE, 0))
     grown = TurnReady(turn(0, 1), PROMPT + ANSWER + observed)
     assert after(placement, grown) == [Place(ALICE, turn(0, 1))]
@@ -343,6 +351,45 @@ def test_a_trajectory_begins_only_if_all_have_room_to_grow(observed: int, num_be
 
 
 def test_a_trajectory_goes_on_at_home_without_room_to_grow() -> None:
-    placement = Placement(step(1, 2), Rules(), 0.0)
+    placement = Placement(step(1, 2), Rules(), 0.0, ask=[])
     after(placement, report(ALICE, load(cache=800)), finished(ALICE, 0))
     assert after(placement, TurnReady(turn(0, 1), 500)) == [Place(ALICE, turn(0, 1))]
+
+
+def with_installing(*late: PeerId) -> Placement:
+    """Returns a placement of six turns, of which Alice has begun her share at time 0."""
+    placement = Placement(step(6, 1), Rules(), 0.0, ask=[ALICE, *late])
+    installing = [WorkerInstalling(worker, load(rows=8), 0.01) for worker in late]
+    begun = places(after(placement, report(ALICE, load(rows=8)), *installing, now=0.0))
+    assert list(begun.values()) == [ALICE] * (6 // (1 + len(late)))
+    return placement
+
+
+def test_reserved_turns_are_sent_once_when_their_worker_has_the_weights() -> None:
+    placement = with_installing(BOB)
+    assert placement.waits_for_install(BOB)
+    assert list(places(after(placement, report(BOB))).values()) == [BOB] * 3
+    assert not placement.waits_for_install(BOB)
+    assert after(placement, report(BOB), TimePassed(), now=2 * INSTALL_WAIT_S_MIN) == []
+
+
+def test_reservations_end_together_and_cost_no_try() -> None:
+    placement = with_installing(*(PeerId(f"late {number}") for number in range(TRIES_MAX + 1)))
+    assert placement.deadline == INSTALL_WAIT_S_MIN
+    actions = placement.handle(TimePassed(), INSTALL_WAIT_S_MIN)
+    assert list(places(actions).values()) == [ALICE] * 5
+    assert [trajectory.tries for trajectory in placement.trajectories] == [1] * 6
+
+
+def test_a_worker_cannot_renew_its_reservation() -> None:
+    placement = with_installing(BOB)
+    after(placement, WorkerLost(BOB, "silent"), WorkerInstalling(BOB, load(speed=100.0), 0.01))
+    assert not placement.waits_for_install(BOB)
+    assert {trajectory.worker for trajectory in placement.trajectories} == {ALICE}
+
+
+@pytest.mark.parametrize(("rollouts_s", "wait_s"), [(1.0, 2.0), (100.0, 15.0), (3600.0, 30.0)])
+def test_the_wait_for_an_install_follows_the_last_step_within_bounds(
+    rollouts_s: float, wait_s: float
+) -> None:
+    assert Rules().after_step_of(rollouts_s).install_wait_s == pytest.approx(wait_s)
