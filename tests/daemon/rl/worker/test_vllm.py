@@ -1,6 +1,7 @@
 """The worker's client of `vllm serve`, against a stand-in, and against vLLM where its build for
 CPUs is installed. Tokens are compared in float32, in which no GPU computes an adapter."""
 
+import json
 import os
 import shutil
 import time
@@ -30,6 +31,7 @@ from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.request import Finish, QueueFull, Request, Token
 from p2pdiloco.spec import AdapterSpec
+from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX
 from p2pdiloco_daemon.rl.worker.vllm.engine import VllmEngine
 from p2pdiloco_daemon.rl.worker.vllm.probe import require_verifiable
 from p2pdiloco_daemon.rl.worker.vllm.server import VllmFailed
@@ -110,6 +112,18 @@ def test_what_needs_whole_logits_is_refused_with_the_way_out(engine: VllmEngine)
     for changes in ({"scores_prompt": True}, {"constraint": object()}):
         with pytest.raises(ValueError, match="--rollout-backend torch"):
             engine.submit(replace(request, **changes))
+
+
+def test_the_server_is_told_to_draft_less_as_its_batch_grows(started: VllmEngine) -> None:
+    prefix = "--speculative-config="
+    command = psutil.Process(started._server._process.pid).cmdline()
+    [config] = [json.loads(w.removeprefix(prefix)) for w in command if w.startswith(prefix)]
+    firsts, lasts, lengths = zip(*config["num_speculative_tokens_per_batch_size"], strict=True)
+    assert firsts == (1, *(last + 1 for last in lasts[:-1]))
+    assert list(lengths) == sorted(lengths, reverse=True)
+    assert lengths[0] == config["num_speculative_tokens"]
+    assert lengths[-1] == 0
+    assert firsts[-1] <= ROWS_MAX
 
 
 def test_a_stop_token_is_the_last(engine: VllmEngine, base: Path) -> None:

@@ -41,8 +41,17 @@ _RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 _FREE_SHARE_MIN = 0.01
 """vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
 given. Its default leaves no room for the learner."""
-_DRAFTS = {"method": "suffix", "num_speculative_tokens": 7}
-"""vLLM drafts so many for every request, and the memory plan counts 8 rows of logits for each."""
+_DRAFT_TOKENS_MAX = 7
+"""The memory plan counts 8 rows of logits for each request."""
+_DRAFTS_BY_BATCH = ((1, 8, _DRAFT_TOKENS_MAX), (9, 16, 3), (17, 17, 0))
+"""Each entry has the least and the greatest batch size, and the tokens drafted for each request.
+vLLM extends the last entry to all larger batches. WAR (arXiv 2607.17299, figure 10) found on H100s
+that drafts cost more than they save above 16 requests. Below that, a pass has at most 64 tokens."""
+_DRAFTS = {
+    "method": "suffix",
+    "num_speculative_tokens": _DRAFT_TOKENS_MAX,
+    "num_speculative_tokens_per_batch_size": _DRAFTS_BY_BATCH,
+}
 _TRIAL_TOKENS = 4
 
 
