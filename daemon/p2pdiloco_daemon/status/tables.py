@@ -32,6 +32,8 @@ class DispatchedWorker:
     peer: str
     turns: int
     tokens: int
+    token_share: float | None = None
+    """Its share of the tokens that all listed workers have generated; None before the first."""
     cached_share: float | None
     """The share of prompt tokens served from its cache."""
     failures: int

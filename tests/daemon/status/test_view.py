@@ -30,6 +30,7 @@ dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajec
 dispatching.trajectories.waiting dispatching.workers[].cached_share
 dispatching.workers[].failures dispatching.workers[].last_problem dispatching.workers[].lies
 dispatching.workers[].peer dispatching.workers[].tokens dispatching.workers[].turns
+dispatching.workers[].token_share
 files.base_source files.data_notes[] files.data_source files.problem files.shards_held
 files.shards_total first_merge_s
 fragments[].digest fragments[].head_version fragments[].index fragments[].local_steps
@@ -240,6 +241,7 @@ def status(name: str = "birch") -> view.Status:
                     peer="peer-b",
                     turns=90,
                     tokens=180,
+                    token_share=1.0,
                     cached_share=0.75,
                     failures=1,
                     lies=1,
