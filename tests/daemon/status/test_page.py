@@ -146,6 +146,23 @@ def test_it_shows_each_members_path_and_the_tunnel(page: Page, node: Served) -> 
     assert "meets others at euc1-1" in html
 
 
+def test_it_shows_each_workers_share_of_the_tokens(page: Page, node: Served) -> None:
+    worker = view.DispatchedWorker(
+        peer="ann", turns=0, tokens=0, cached_share=None, failures=0, lies=0
+    )
+    workers = [
+        replace(worker, turns=30, tokens=600, token_share=0.6, cached_share=0.8),
+        replace(worker, peer="bob", turns=20, tokens=400, token_share=0.4),
+        replace(worker, peer="cyd", token_share=0.0),
+    ]
+    rows = page.locator("#dispatched .soft")
+    shows(page, node, replace(status(), dispatching=view.Dispatching(step=3, workers=workers)))
+    expect(rows).to_have_text([re.compile(f"^{n} % of all tokens · ") for n in (60.0, 40.0, 0)])
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    shows(page, node, replace(status(), dispatching=view.Dispatching(workers=[worker])))
+    expect(rows).to_have_text(["0 turns, 0 tokens"])
+
+
 def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served) -> None:
     html = shows(page, node, EXTENDED)
     assert "<dt>Skipped steps</dt><dd>1,234" in html

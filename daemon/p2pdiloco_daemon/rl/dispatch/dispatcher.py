@@ -79,13 +79,14 @@ class Dispatcher:
         rollout, sender = self._rollout, self._sender
         assignment = sender.assignment if sender else None
         records = self._reputation.records
+        total_tokens = sum(record.tokens for record in records.values())
         return view.Dispatching(
             step=rollout.step.number if rollout else None,
             phase="sharing" if sender else "rolling out" if rollout else "waiting",
             trajectories=rollout.stage_counts() if rollout else {},
             groups_waiting=assignment.num_waiting if assignment else 0,
             workers=[
-                _worker(peer, records[peer])
+                _worker(peer, records[peer], total_tokens)
                 for peer in sorted(records, key=lambda peer: (-records[peer].turns, peer))
             ],
         )
@@ -200,12 +201,13 @@ class Dispatcher:
             self._false_alarms.begin(peer, now)
 
 
-def _worker(peer: PeerId, record: WorkerRecord) -> view.DispatchedWorker:
+def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.DispatchedWorker:
     prompts = record.prompt_tokens
     return view.DispatchedWorker(
         peer=peer,
         turns=record.turns,
         tokens=record.tokens,
+        token_share=record.tokens / total_tokens if total_tokens else None,
         cached_share=record.reused / prompts if prompts else None,
         failures=record.failures,
         lies=record.lies,

@@ -261,6 +261,7 @@ class StepRollout:
             self._lost(worker, f"it has policy {status.version}")
         elif self._reputation.may_ask(worker, self._now()):
             self._present.add(worker)
+            self._reputation.reported(worker)
             self._inbox.put_nowait(_reported(worker, status, ()))
 
     def _is_installing(self, status: WorkerLoad) -> bool:
@@ -419,6 +420,7 @@ class StepRollout:
         self._log_takeover()
         reports: list[LoadReported | WorkerInstalling] = []
         for worker, status in loads.items():
+            self._reputation.reported(worker)
             if self._is_installing(status):
                 reports.append(WorkerInstalling(worker, status.load, status.rtt_s))
             else:

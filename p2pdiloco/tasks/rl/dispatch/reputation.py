@@ -46,6 +46,10 @@ class WorkerReputation:
     def may_ask(self, worker: PeerId, now: float) -> bool:
         return self._failed.over(worker, now) and self._left_alone.over(worker, now)
 
+    def reported(self, worker: PeerId) -> None:
+        """Records that the worker is available, so that it is listed even if it gets no turn."""
+        self._of(worker)
+
     def gave(self, worker: PeerId, new_tokens: int, prompt_tokens: int, reused: int) -> None:
         """Records a turn that passed its checks."""
         record = self._of(worker)

@@ -168,6 +168,22 @@ def test_a_silent_worker_delays_the_step_by_one_request_and_the_others_share_it(
     run_virtual(script())
 
 
+def test_the_status_has_each_workers_share_and_lists_one_that_got_nothing() -> None:
+    async def script() -> None:
+        async with swarm(World(version=STEP)) as world:
+            set_speeds(world, [1.0, 1.0, 1000.0])
+            status = world.nodes[ANNA].dispatcher_.status
+            await asyncio.sleep(MARGIN_S)
+            assert [worker.token_share for worker in status().workers] == [None] * 3
+            await world.until_version(STEP + 1)
+            total = world.turns_played(STEP).total()
+            shares = {name: n.worker.played.total() / total for name, n in world.nodes.items()}
+            assert {worker.peer: worker.token_share for worker in status().workers} == shares
+            assert shares[CLEO] == 0
+
+    run_virtual(script())
+
+
 class Like(SimulatedEngine):
     """A replica of the benchmarks that reports the load of one of the daemon's workers."""
 
