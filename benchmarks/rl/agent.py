@@ -9,32 +9,26 @@ and seeds begin. Each arm is stored with its seed, beside those measured before.
     swarm        two real daemons
     trl          `GRPOTrainer` on one thread, with the same file of tools, rows and settings
     dense, sparse    two learners with the payloads of fast links, and of slow ones (`lockstep.py`)
-    low, high    the time of a step on two daemons, with 4 and 48 trajectories for each
-    low-plain, high-plain    the same without drafts and placement (`timed_node.py`)
 
-All models play the same held-out tasks on our engine, at temperature 1. Costs and times leave out
-the first step. Core-seconds include every process of the swarm. Times are those of the clock, so
-they need two idle cores; `--shared-cores` leaves them out.
+All models play the same held-out tasks on our engine, at temperature 1. Costs leave out the first
+step. Core-seconds include every process of the swarm.
 """
 
 import argparse
 import shutil
-import sys
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
 
-from benchmarks.harness.launchers import EXECUTED, Executed
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.harness.launchers import EXECUTED
+from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.swarm import Swarm
-from benchmarks.rl import journal, timed_node, two_nodes
+from benchmarks.rl import two_nodes
 from benchmarks.rl.lockstep import Lockstep
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
@@ -42,7 +36,6 @@ from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.tasks.rl.rules import rl_of
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
@@ -56,25 +49,8 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 OUTPUT = RESULTS / "rl_agent"
 LEARNING_ARMS = ("swarm", "trl")
 WIRE_ARMS = ("dense", "sparse")
-NUM_GROUPS = {"low": 2, "high": 24}
-PLAIN = "-plain"
-TIMED_ARMS = tuple(load + ending for load in NUM_GROUPS for ending in ("", PLAIN))
-NUM_STEPS = dict.fromkeys((*LEARNING_ARMS, *WIRE_ARMS), 16) | {"low": 7, "high": 3}
+NUM_STEPS = 16
 NUM_TASKS = 128
-JOURNAL = "journal.jsonl"
-WALL_TIMES = {"rollouts_s": "rollouts, s", "step_s": "whole step, s"}
-WORK = {
-    "learners_s": "learners, s",
-    "others_s": "daemons and the owner's code, s",
-    "workers_s": "rollout workers, s",
-    "passes_s": "of that in the engine's passes, s",
-    "checks_s": "of that in checks, s",
-    "passes": "passes",
-    "tokens": "tokens in them",
-    "drafted": "drafts among those",
-    "replays": "replayed episodes",
-    "busiest_percent": "share of the busier worker, %",
-}
 
 RESPONSE_TEMPLATE = {
     "defaults": {"role": "assistant"},
@@ -121,7 +97,7 @@ class Bench:
     def measure(self, arm: str, num_steps: int) -> Result:
         if arm in LEARNING_ARMS:
             return self.swarm(num_steps) if arm == "swarm" else self.trl(num_steps)
-        return self.wired(arm, num_steps) if arm in WIRE_ARMS else self.timed(arm, num_steps)
+        return self.wired(arm, num_steps)
 
     def swarm(self, num_steps: int) -> Result:
         with _running(self._draft) as swarm:
@@ -145,27 +121,6 @@ class Bench:
         run.train(num_steps)
         return vars(run.curves) | {"unseen": self._unseen(run.model()), "spec": spec}
 
-    def timed(self, arm: str, num_steps: int) -> Result:
-        """A step is timed from the end of the rollouts before it to the end of its own."""
-        load, is_plain = arm.removesuffix(PLAIN), arm.endswith(PLAIN)
-        rl = rl_of(self._draft).model_copy(update={"num_groups": NUM_GROUPS[load]})
-        with _running(self._draft.model_copy(update={"rl": rl})) as swarm:
-            node = _timed_node(swarm, "plain" if is_plain else "ours")
-            trained = two_nodes.train(swarm, num_steps, node)
-            assert not (is_plain and trained.has_drafted)
-            spans, spec = _by_step(swarm, "rollouts", range(num_steps)), swarm.first.spec
-            work = _work_per_step(swarm, range(1, num_steps))
-        return {
-            "machine": machine(),
-            "trajectories": rl.num_groups * rl.group_size,
-            "has_drafted": trained.has_drafted,
-            "rollouts_s": [each["ended_s"] - each["began_s"] for each in spans[1:]],
-            "step_s": [b["ended_s"] - a["ended_s"] for a, b in pairwise(spans)],
-            "step_cpu_s": [trained.step_cpu_s],
-            "work": trained.step_cpu_s_by_role | work,
-            "spec": spec,
-        }
-
     def _learnt(self, trained: two_nodes.Trained) -> Result:
         return trained.figures(self._draft) | {"unseen": self._unseen(trained.model)}
 
@@ -182,41 +137,12 @@ def _running(draft: RunSpec) -> Iterator[Swarm]:
             yield swarm
 
 
-def _timed_node(swarm: Swarm, arm: str) -> Executed:
-    return Executed((sys.executable, "-m", timed_node.__name__, arm, str(swarm.root / JOURNAL)))
-
-
-def _by_step(swarm: Swarm, kind: str, steps: range) -> list[journal.Entry]:
-    """Returns the last entry of each step."""
-    last = {each["step"]: each for each in journal.entries(swarm.root / JOURNAL, kind, steps)}
-    return [last[step] for step in steps]
-
-
-def _work_per_step(swarm: Swarm, steps: range) -> dict[str, float]:
-    """Returns what the workers did together, in the mean of these steps."""
-    passes, checks = (journal.entries(swarm.root / JOURNAL, k, steps) for k in ("pass", "check"))
-    totals = {
-        "passes_s": sum(each["cpu_s"] for each in passes),
-        "checks_s": sum(each["cpu_s"] for each in checks),
-        "passes": len(passes),
-        "tokens": sum(each["tokens"] for each in passes),
-        "drafted": sum(each["drafted"] for each in passes),
-        "replays": sum(each["replayed"] for each in checks),
-    }
-    by_worker = Counter((each["step"], each["pid"]) for each in passes for _ in range(each["rows"]))
-    most = sum(max(n for (of, _pid), n in by_worker.items() if of == step) for step in steps)
-    per_step = {name: total / len(steps) for name, total in totals.items()}
-    return per_step | {"busiest_percent": 100 * most / by_worker.total()}
-
-
 def report(results: dict[str, Result]) -> str:
     return (
         f"# Learning to chain tool calls\n\n{_rewards_table(results)}\n\n"
         "Dense and sparse payloads on the same tasks, which are others than those above. Unmerged "
         "is the model's distance from the sum of all outer gradients, over that sum's norm.\n\n"
-        f"{_wires_table(results)}\n\n"
-        "A step with drafts and placement, and without. The gain is the ratio of their means.\n\n"
-        f"{_times_table(results)}{_work_section(results)}"
+        f"{_wires_table(results)}"
     )
 
 
@@ -256,40 +182,15 @@ def _wires_table(results: dict[str, Result]) -> str:
     return table((*sent, "reward on unseen tasks", "mean training reward", "by step"), rows)
 
 
-def _work_section(results: dict[str, Result]) -> str:
-    works = {name: each["work"] for name, each in sorted(results.items()) if "work" in each}
-    rows = [[text, *(f"{w[key]:,.1f}" for w in works.values())] for key, text in WORK.items()]
-    return f"\n\nWhere a step's core-seconds go.\n\n{table(('', *works), rows)}" if works else ""
-
-
-def _times_table(results: dict[str, Result]) -> str:
-    columns = WALL_TIMES | {"step_cpu_s": "core-seconds"}
-    rows = []
-    for name, ours in sorted(results.items()):
-        if plain := results.get(name.replace(",", f"{PLAIN},")) if "," in name else None:
-            cells = [_gain(ours.get(key), plain.get(key)) for key in columns]
-            rows.append([name, ours["trajectories"], *cells])
-    return table(("load", "trajectories", *columns.values()), rows)
-
-
-def _gain(ours: list[float] | None, plain: list[float] | None) -> str:
-    if not (ours and plain):
-        return "not timed"
-    return f"{fmean(ours):.1f}, {fmean(plain):.1f}: gain {fmean(plain) / fmean(ours):.2f}"
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument(
-        "arms", nargs="+", choices=("start", *LEARNING_ARMS, *WIRE_ARMS, *TIMED_ARMS)
-    )
+    parser.add_argument("arms", nargs="+", choices=("start", *LEARNING_ARMS, *WIRE_ARMS))
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, help=f"at least 2 (default: {NUM_STEPS})")
     parser.add_argument("--tasks", type=int, default=NUM_TASKS, help="unseen tasks to play")
-    parser.add_argument("--shared-cores", action="store_true", help="store no times of the clock")
     parser.add_argument("--output", type=Path, default=OUTPUT)
     given = parser.parse_args()
     if given.steps is not None and given.steps < 2:
@@ -301,10 +202,8 @@ def main() -> None:
         if arm == "start":
             part, found = arm, bench.start()
         else:
-            steps = settings["steps"] = given.steps or NUM_STEPS[arm.removesuffix(PLAIN)]
+            steps = settings["steps"] = given.steps or NUM_STEPS
             found = bench.measure(arm, steps)
-            if given.shared_cores:
-                found = {key: each for key, each in found.items() if key not in WALL_TIMES}
         settings["spec"] = found.pop("spec")
         results = read_json(given.output) | {part: found}
         write(given.output, results, report(results), settings, part)

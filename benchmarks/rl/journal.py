@@ -5,8 +5,10 @@ import os
 from pathlib import Path
 from typing import Any
 
-ARM, PATH = "BENCHMARK_ARM", "BENCHMARK_JOURNAL"
-"""The environment variables that pass a node's arm and file on to its worker."""
+PATH = "BENCHMARK_JOURNAL"
+"""The environment variable that passes the file on from a node to its worker."""
+CACHED = "BENCHMARK_CACHED_TRAJECTORIES"
+"""The one that passes on the size of the worker's cache."""
 
 Entry = dict[str, Any]
 
@@ -17,6 +19,8 @@ def note(kind: str, step: int, **figures: float) -> None:
         file.write(f"{json.dumps(entry)}\n")
 
 
-def entries(path: Path, kind: str, steps: range) -> list[Entry]:
-    found = map(json.loads, path.read_text().splitlines())
-    return [each for each in found if each["kind"] == kind and each["step"] in steps]
+def entries(path: Path, kind: str, step: int) -> list[Entry]:
+    """Returns the step's entries of this kind, without a line that is still being written."""
+    *lines, _unfinished = path.read_text().split("\n")
+    found = (json.loads(line) for line in lines if f'"{kind}"' in line)
+    return [each for each in found if each["kind"] == kind and each["step"] == step]

@@ -1,37 +1,63 @@
-"""A node that notes when the rollouts that it dispatches begin and end.
+"""A node that places turns as each step's arm says, and notes when the rollouts begin and end.
 
-    python -m benchmarks.rl.timed_node ours|plain JOURNAL PYTHON -P -m p2pdiloco_daemon.cli.main ...
+    python -m benchmarks.rl.timed_node JOURNAL CACHED PYTHON -P -m p2pdiloco_daemon.cli.main ...
 
-A plain one drafts nothing, and places a trajectory on the worker with the fewest, where it stays.
-It waits for no worker, so the first that reports gets up to 128.
+Its worker's cache holds CACHED trajectories of the greatest length.
 """
 
+import asyncio
 import os
 import sys
 import time
-from functools import partial
+from contextlib import suppress
+from dataclasses import replace
+from unittest.mock import patch
 
+from benchmarks.harness.daemons import PATIENCE_S
+from benchmarks.placement.world import BASELINE, POLICIES
 from benchmarks.rl import journal
-from p2pdiloco.tasks.rl.dispatch.placement import Rules
+from benchmarks.rl.arms import arm_of, repeat_tasks_within_blocks
+from benchmarks.rl.two_nodes import NODES
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.rl.dispatch import service
-from p2pdiloco_daemon.rl.dispatch.step_rollout import StepRollout
+from p2pdiloco_daemon.rl.dispatch.step_rollout import POLL_S, StepRollout
 from p2pdiloco_daemon.rl.worker.worker import Rollouts
+from p2pdiloco_daemon.shell.interface import Expected
 
 _run = StepRollout.run
 
 
 async def timed_run(self: StepRollout) -> None:
+    step = self.step.number
+    if step == 0:
+        await _until_all_workers_serve(self)
+    if not arm_of(step).places:
+        sticky = POLICIES[BASELINE]
+        # Its turns queue at the workers, and must not be withdrawn as overdue for that.
+        self._rules = replace(
+            self._rules, form=sticky.form, threshold=sticky.threshold, turn_s_min=sticky.turn_s_min
+        )
     began_s = time.monotonic()
     await _run(self)
-    journal.note("rollouts", self.step.number, began_s=began_s, ended_s=time.monotonic())
+    journal.note("rollouts", step, began_s=began_s, ended_s=time.monotonic())
+
+
+async def _until_all_workers_serve(rollout: StepRollout) -> None:
+    """The first arm would otherwise begin with one worker, while the other still loads."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            loads = []
+            for worker in rollout._swarm.workers():
+                with suppress(*Expected):
+                    loads.append(await rollout._worker_of(worker).load())
+            if len(loads) == len(NODES):
+                return
+            await asyncio.sleep(POLL_S)
 
 
 if __name__ == "__main__":
-    arm, path = sys.argv[1:3]
-    os.environ |= {journal.ARM: arm, journal.PATH: path}
-    StepRollout.run = timed_run  # type: ignore[method-assign]
-    Rollouts.module = "benchmarks.rl.timed_worker"
-    if arm == "plain":
-        vars(service)["Rules"] = partial(Rules, form="war", threshold=float("inf"))
+    os.environ[journal.PATH] = sys.argv[1]
+    os.environ[journal.CACHED] = sys.argv[2]
+    repeat_tasks_within_blocks()
+    patch.object(StepRollout, "run", timed_run).start()
+    patch.object(Rollouts, "module", "benchmarks.rl.timed_worker").start()
     sys.exit(main(sys.argv[7:]))

@@ -1,46 +1,71 @@
-"""The rollout worker of `timed_node`, which notes its passes and checks. A plain one drafts
-nothing."""
+"""The rollout worker of `timed_node`, which drafts as each step's arm says, and notes its passes.
+
+Each arm has its own drafter and statistics. A shared drafter would already know the answers, since
+the arms of a block generate the same text.
+"""
 
 import os
 import runpy
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
+from unittest.mock import patch
 
 from torch import Tensor
 
 from benchmarks.rl import journal
-from p2pdiloco.rollout import suffix
-from p2pdiloco.rollout.engine import Engine, _Work
-from p2pdiloco_daemon.rl.worker.turns import Turns
+from benchmarks.rl.arms import Arm, arm_of, repeat_tasks_within_blocks
+from p2pdiloco.models.fit import Device, Preferences
+from p2pdiloco.rollout.costs import Reliability, Searching
+from p2pdiloco.rollout.engine import Engine
+from p2pdiloco.rollout.request import Progress
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits import worker_needs
 
-_run, _check_next = Engine.run, Turns.check_next
+_plan_worker = worker_needs.plan_worker
+_swap = Engine.swap
+_step = Engine.step
 
 
-def timed_run(self: Engine, works: Sequence[_Work]) -> Tensor:
+def plan_with_small_cache(
+    spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_rows: int
+) -> worker_needs.WorkerPlan:
+    plan = _plan_worker(spec, device, wanted, backend, num_rows)
+    each_bytes = worker_needs.trajectory_bytes(spec, plan.precision, device.traits)
+    return replace(plan, cache_bytes=int(os.environ[journal.CACHED]) * each_bytes)
+
+
+def swap_with_arm(self: Engine, weights: Mapping[str, Tensor], version: int) -> None:
+    _swap(self, weights, version)
+    self._drafter, self.reliability, self._searching = _drafting_of(arm_of(version))
+
+
+@cache
+def _drafting_of(arm: Arm) -> tuple[SuffixDrafter | None, Reliability, Searching]:
+    return SuffixDrafter() if arm.drafts else None, Reliability(), Searching()
+
+
+def timed_step(self: Engine) -> list[Progress]:
     began_s = time.process_time()
-    logits = _run(self, works)
+    num_drafted = self.num_drafted
+    progress = _step(self)
     journal.note(
         "pass",
         self.version,
+        at_s=time.monotonic(),
         cpu_s=time.process_time() - began_s,
-        rows=len(works),
-        tokens=sum(len(work.segment.tokens) for work in works),
-        drafted=sum(len(work.draft) for work in works),
-        logits=len(logits),
+        generated=sum(len(each.tokens) for each in progress),
+        drafted=self.num_drafted - num_drafted,
+        reused=sum(each.num_reused for each in progress if each.finish is not None),
     )
-    return logits
-
-
-def timed_check(self: Turns) -> None:
-    began_s, command = time.process_time(), self._checks[0]
-    _check_next(self)
-    cpu_s = time.process_time() - began_s
-    journal.note("check", command.step, cpu_s=cpu_s, replayed=command.replayed)
+    return progress
 
 
 if __name__ == "__main__":
-    Engine.run = timed_run  # type: ignore[method-assign]
-    Turns.check_next = timed_check  # type: ignore[method-assign]
-    if os.environ[journal.ARM] == "plain":
-        vars(suffix)["SuffixDrafter"] = lambda: None
+    repeat_tasks_within_blocks()
+    patch.object(worker_needs, "plan_worker", plan_with_small_cache).start()
+    patch.object(Engine, "swap", swap_with_arm).start()
+    patch.object(Engine, "step", timed_step).start()
     runpy.run_module("p2pdiloco_daemon.rl.worker.process", run_name="__main__")

@@ -3,13 +3,12 @@
 import time
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
 import psutil
 
-from benchmarks.harness.launchers import Launcher
 from benchmarks.harness.reporting import machine
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.run_model import set_weights
@@ -23,10 +22,7 @@ from p2pdiloco_daemon.export.checkpoint import newest_states
 NODES = ("node-1", "node-2")
 POLL_S = 1.0
 STEP_TIMEOUT_S = 600.0
-ROLES = {"learner.process": "learners_s", "worker": "workers_s"}
-"""By a part of the command line."""
 
-ByRole = dict[str, float]
 Shares = dict[int, dict[str, float]]
 """The mean reward of each node's share, by step."""
 
@@ -39,10 +35,6 @@ class Trained:
     """The mean of each step."""
     cpu_s: dict[int, float]
     """The core-seconds that had been spent after so many steps."""
-    has_drafted: bool = False
-    """Whether any worker has tried a speculative draft."""
-    step_cpu_s_by_role: dict[str, float] = field(default_factory=dict)
-    """The parts of `step_cpu_s` that the learners, the workers and the other processes took."""
 
     @property
     def step_cpu_s(self) -> float:
@@ -60,13 +52,13 @@ class Trained:
         }
 
 
-def train(swarm: Swarm, num_steps: int, launcher: Launcher | None = None) -> Trained:
+def train(swarm: Swarm, num_steps: int) -> Trained:
     """Lets two nodes join, and leave after these steps. Fails if one is blamed."""
     spec = swarm.first.spec
     assert spec.code_digest
     for name in NODES:
-        swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
-    shares, cpu_s, has_drafted = _watch(swarm, num_steps)
+        swarm.join(name, "--allow-code", spec.code_digest, "--threads=1")
+    shares, cpu_s = _watch(swarm, num_steps)
     swarm.leave()
     directories = [swarm.nodes[name].directory for name in NODES]
     states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
@@ -74,17 +66,15 @@ def train(swarm: Swarm, num_steps: int, launcher: Launcher | None = None) -> Tra
     model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
     set_weights(model, spec, [state.anchor])
     rewards = [fmean(shares[step].values()) for step in sorted(shares)]
-    totals = {version: sum(each.values()) for version, each in cpu_s.items()}
-    first, last = min(cpu_s), max(cpu_s)
-    by_role = {k: (cpu_s[last][k] - cpu_s[first][k]) / (last - first) for k in cpu_s[last]}
-    return Trained(model, state.version, rewards, totals, has_drafted, by_role)
+    return Trained(model, state.version, rewards, cpu_s)
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, ByRole], bool]:
-    """Returns the rewards, the CPU time at which each version appeared, and `has_drafted`."""
-    started, version, has_drafted = time.monotonic(), 0, False
+def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float]]:
+    """Returns the rewards, and the CPU time at which each version appeared."""
+    started = time.monotonic()
+    version = 0
     shares: Shares = defaultdict(dict)
-    cpu_s: dict[int, ByRole] = {}
+    cpu_s: dict[int, float] = {}
     while version < num_steps:
         time.sleep(POLL_S)
         now_s = time.monotonic() - started
@@ -96,20 +86,16 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, ByRole], boo
                 for step, reward in status["reward_curve"]:
                     shares[step][node.name] = reward
                 version = max([version, *(each["version"] for each in status["fragments"])])
-                has_drafted |= (status["rollouts"] or {}).get("draft_acceptance") is not None
         if version and version not in cpu_s:
-            cpu_s[version] = _cpu_s_by_role()
-            total_s = sum(cpu_s[version].values())
+            cpu_s[version] = _total_cpu_s()
             rewards = list(shares.get(version - 1, {}).values())
-            print(f"version {version}, {total_s:.0f} core-seconds, {rewards}", flush=True)
-    return shares, cpu_s, has_drafted
+            print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {rewards}", flush=True)
+    return shares, cpu_s
 
 
-def _cpu_s_by_role() -> ByRole:
-    totals = dict.fromkeys(("learners_s", "workers_s", "others_s"), 0.0)
+def _total_cpu_s() -> float:
+    total_s = 0.0
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
-            command = " ".join(process.cmdline())
-            role = next((role for word, role in ROLES.items() if word in command), "others_s")
-            totals[role] += sum(process.cpu_times()[:4])
-    return totals
+            total_s += sum(process.cpu_times()[:4])
+    return total_s

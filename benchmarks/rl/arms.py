@@ -1,0 +1,50 @@
+"""The four arms of `benchmarks.rl.war`, which take turns step by step.
+
+Four steps form a block. They have the same tasks and sampling noise, and each has another arm.
+Every process derives a step's arm from its number.
+"""
+
+from dataclasses import dataclass, replace
+from unittest.mock import patch
+
+from p2pdiloco.tasks.rl.assignment import StepTasks
+
+
+@dataclass(frozen=True, slots=True)
+class Arm:
+    name: str
+    drafts: bool
+    places: bool
+    """Without placement, a trajectory begins on the worker with the fewest turns, and stays."""
+
+
+BASELINE = Arm("neither", drafts=False, places=False)
+ARMS = (
+    BASELINE,
+    Arm("drafts", drafts=True, places=False),
+    Arm("placement", drafts=False, places=True),
+    Arm("both", drafts=True, places=True),
+)
+_ORDERS = ((0, 1, 3, 2), (1, 2, 0, 3), (2, 3, 1, 0), (3, 0, 2, 1))
+"""A balanced Latin square: each arm has each place once, and follows each other arm once."""
+
+
+def block_of(step: int) -> int:
+    return step // len(ARMS)
+
+
+def arm_of(step: int) -> Arm:
+    order = _ORDERS[block_of(step) % len(_ORDERS)]
+    return ARMS[order[step % len(ARMS)]]
+
+
+def repeat_tasks_within_blocks() -> None:
+    """Makes this process derive the tasks and the noise of a step from its block."""
+    digest = StepTasks._digest
+    noise_name = StepTasks.noise_name
+
+    def of_block(tasks: StepTasks) -> StepTasks:
+        return replace(tasks, step=block_of(tasks.step))
+
+    patch.object(StepTasks, "_digest", lambda tasks, what: digest(of_block(tasks), what)).start()
+    patch.object(StepTasks, "noise_name", lambda tasks, i: noise_name(of_block(tasks), i)).start()

@@ -1,0 +1,65 @@
+"""The benchmark of drafts and placement compares like with like."""
+
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+from tiny_checkpoint import write_checkpoint
+
+from benchmarks.rl import war
+from benchmarks.rl.arms import ARMS, arm_of
+
+
+def figures(arm: str, generated: list[int], seconds: float = 10.0) -> war.StepFigures:
+    return war.StepFigures(
+        arm=arm, rollouts_s=seconds, generated=generated, cpu_s=[seconds], drafted=0, reused=0
+    )
+
+
+EVEN = [figures(arm.name, [50, 50]) for arm in ARMS]
+
+
+def test_each_arm_has_each_place_of_a_block_once_and_follows_each_other_arm_once() -> None:
+    blocks = [[arm_of(4 * block + place) for place in range(4)] for block in range(war.NUM_BLOCKS)]
+    for arms in (*blocks, *zip(*blocks, strict=True)):
+        assert set(arms) == set(ARMS)
+    assert set(Counter(pair for block in blocks for pair in pairwise(block)).values()) == {1}
+
+
+@pytest.mark.parametrize("generated", [[100], [39, 61]])
+def test_an_arm_is_unfair_if_one_worker_has_over_60_percent(generated: list[int]) -> None:
+    war.require_fair(EVEN)
+    with pytest.raises(AssertionError, match="of the arm 'neither'"):
+        war.require_fair([figures("neither", generated), *EVEN[1:]])
+
+
+def test_workers_that_take_whole_steps_in_turns_are_unfair() -> None:
+    steps = [figures("both", [90, 10]), figures("both", [10, 90])]
+    assert war.busier_share(steps, ARMS[-1]) == 0.9
+
+
+def test_a_gain_is_that_of_the_throughput() -> None:
+    steps = [*EVEN[:-1], replace(EVEN[-1], generated=[40, 40], rollouts_s=5.0)]
+    assert "| low | both | 1.60 | 1.60 | 0.80 | 50% |" in war.report({"low": steps})
+
+
+@pytest.mark.loopback
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("load", war.NUM_GROUPS)
+def test_two_real_daemons_generate_the_same_tokens_in_all_arms(load: str, tmp_path: Path) -> None:
+    workload = war.Workload(
+        model=str(write_checkpoint(tmp_path / "model")),
+        file_chars=20,
+        function_chars_max=10,
+        num_turns=2,
+        answer_tokens_max=16,
+        sequence_length=256,
+    )
+    steps = war.measure(workload, war.NUM_GROUPS[load], num_blocks=1)
+    assert len({sum(step.generated) for step in steps}) == 1
+    assert all(len(step.generated) == 2 for step in steps)
+    assert not any(step.drafted for number, step in enumerate(steps) if not arm_of(number).drafts)
