@@ -115,9 +115,12 @@ class Placement:
     Actions on one worker must reach it in their order, or not at all.
     """
 
-    def __init__(self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId]) -> None:
+    def __init__(
+        self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId] = ()
+    ) -> None:
         """`ask` lists all workers that are known at the start. Nothing is placed until each has
-        reported or is lost, or `COLLECT_S` have passed."""
+        reported or is lost, or `COLLECT_S` have passed. Without it, the first report starts the
+        placement."""
         self.step = step
         self.trajectories = trajectories_of(step, now)
         for trajectory in self.trajectories:
