@@ -21,7 +21,8 @@ from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, sav
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
 from p2pdiloco_daemon.limits.requests import after_request, control_of
 from p2pdiloco_daemon.status.control import Control, Pause
-from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.diagnosis import diagnose
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 

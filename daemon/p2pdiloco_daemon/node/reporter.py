@@ -21,7 +21,7 @@ from p2pdiloco_daemon.learner.report import STILL_S, LearnerReport
 from p2pdiloco_daemon.node import run_status
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.status import view, whole_run
-from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.own_training import OwnTraining

@@ -8,7 +8,8 @@ from aiohttp import web
 
 from p2pdiloco_bootstrap.libp2p.serving import serving_on_tcp
 from p2pdiloco_daemon.provision import hub_files
-from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.diagnosis import diagnose
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from tests.daemon.provision.test_provision import CONTENT, DIGESTS, WEIGHTS, Swarm, use_hub
 from tests.daemon.provision.test_provision import swarm as swarm

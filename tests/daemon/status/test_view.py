@@ -13,7 +13,8 @@ from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.curve import Curve
-from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.diagnosis import diagnose
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.workers import Turn
 

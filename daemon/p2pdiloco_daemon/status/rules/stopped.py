@@ -1,0 +1,39 @@
+"""The rules for a node that has finished, is paused, or leaves."""
+
+from dataclasses import replace
+
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.status.facts import Facts
+from p2pdiloco_daemon.status.findings import Cause, Finding
+
+
+def finished(facts: Facts) -> Finding | None:
+    if facts.condition is not Condition.FINISHED:
+        return None
+    finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.")
+    if facts.is_unconfirmed:
+        advice = (
+            "To get the final model, keep this node running until the run's owner or another "
+            "member is online, and export after that."
+        )
+        return replace(finding, label="Unconfirmed", tone="warn", advice=advice)
+    if facts.disk_error:
+        advice = "Keep this node running until it can save. Until then, an export may be older."
+        return replace(finding, tone="warn", advice=advice)
+    return finding
+
+
+def paused(facts: Facts) -> Finding | None:
+    if facts.pause is None:
+        return None
+    return Finding.of(
+        Cause.PAUSED,
+        facts.pause.sentence,
+        advice="The others continue meanwhile. This node catches up when the pause ends.",
+    )
+
+
+def leaving(facts: Facts) -> Finding | None:
+    if not facts.is_stopping and facts.condition is not Condition.LEFT:
+        return None
+    return Finding.of(Cause.LEAVING, "Leaving: saving and saying goodbye.")

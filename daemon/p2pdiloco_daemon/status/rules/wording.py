@@ -1,0 +1,9 @@
+"""Fits the texts of errors into the sentences of a finding."""
+
+import re
+
+
+def as_sentence(text: str) -> str:
+    """Returns the text as a sentence. Peers get their short ids, as everywhere on the page."""
+    text = re.sub(r"(?<![\w/])12D3KooW\w{36}(\w{8})\b", r"…\1", text)
+    return f"{text[0].upper()}{text[1:].rstrip('.')}." if text else ""
