@@ -25,7 +25,8 @@ from p2pdiloco_daemon.node import run_status
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.counters import Counters
-from p2pdiloco_daemon.status.diagnosis import Facts, diagnose
+from p2pdiloco_daemon.status.diagnosis import diagnose
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
