@@ -2,8 +2,8 @@
 
 Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
 rollback can take it up again. A model is *confirmed* once a node of another machine was seen to end
-with it. Nodes of one machine are away together, so their agreement is enough only while no partner
-is missing. The bootstrap peer then seals the model; see `seal.py`.
+with it, and `finality.py` says when it is *final*. The bootstrap peer then seals the model; see
+`seal.py`.
 """
 
 from typing import Protocol
@@ -12,6 +12,7 @@ from p2pdiloco.protocol import seal
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
+from p2pdiloco.protocol.finality import is_final_model
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.partners import Partners
 from p2pdiloco.protocol.state import CoreState
@@ -81,7 +82,11 @@ class Ending:
     @property
     def is_final(self) -> bool:
         """Whether another node ends with our model, and nobody is missing who may hold another."""
-        return self.node.is_agreed and not self.missing
+        return is_final_model(
+            is_agreed=self.node.is_agreed,
+            is_confirmed=self.is_confirmed,
+            is_partner_missing=bool(self.missing),
+        )
 
     def partners_to_save(self) -> list[list[str | int]]:
         """Returns the partners that a restart is to wait for. A model that has become final without

@@ -87,6 +87,13 @@ def test_a_stale_or_damaged_confirmation_does_not_count(saved: str) -> None:
     assert "may not be the final model" in doubt(node)
 
 
+def test_a_model_is_not_final_if_the_nodes_last_agreement_is_about_another() -> None:
+    node = SavedRun.named("a").node(10, "finished")
+    core = {"confirmed": [head.digest for head in saved_heads(node)], "agreed": ["another"]}
+    (node / "node.json").write_text(json.dumps({"core": core}))
+    assert "may not be the final model" in doubt(node)
+
+
 def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:
     run = SavedRun.named("a")
     node, first_peer = run.node(5), run.first_peer(4)

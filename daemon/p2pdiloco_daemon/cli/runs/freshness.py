@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.finality import is_saved_model_final
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.cli.runs.local_runs import DAMAGE, LocalPeer, LocalRun, Need
@@ -82,7 +83,7 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
         end_tokens=end,
         is_at_end=is_at_end,
         has_finished=has_finished,
-        is_final=has_finished and (not peer.is_node or _is_confirmed(directory, heads)),
+        is_final=has_finished and (not peer.is_node or _is_final(directory, heads)),
     )
 
 
@@ -146,14 +147,10 @@ def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
     return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
 
 
-def _is_confirmed(directory: Path, heads: Sequence[SavedHead]) -> bool:
-    """Whether another node was seen to end with exactly this model. As in `Ending.is_final`, a node
-    of the same machine is enough only if no partner on another one is missing."""
-    digests = [head.digest for head in heads]
+def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
+    """Whether the node has saved that exactly this model is final. A damaged file says no."""
     with suppress(*DAMAGE):
-        core = dict(_saved_core(directory))
-        is_agreed = core.get("agreed") == digests and not core.get("partners")
-        return is_agreed or core.get("confirmed") == digests
+        return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
     return False
 
 

@@ -1,0 +1,27 @@
+"""Decides whether a node's model is the run's final one, while it runs and after it has stopped."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:
+    """Whether another node has ended with the model, and nobody is missing who may hold another.
+
+    Nodes of one machine are away together, so their agreement is enough only while no partner is
+    missing. The confirmation of a node on another machine is always enough.
+    """
+    return is_agreed and (is_confirmed or not is_partner_missing)
+
+
+def is_saved_model_final(saved: Mapping[str, Any], digests: Sequence[str]) -> bool:
+    """Applies `is_final_model` to the result of `Node.save`, for the model with these heads.
+
+    A node that has stopped hears nobody, so every partner that it has saved is missing.
+    """
+    confirmed = saved.get("confirmed")
+    agreed = saved.get("agreed", confirmed)  # Earlier releases saved only the confirmation.
+    return is_final_model(
+        is_agreed=agreed == list(digests),
+        is_confirmed=confirmed == list(digests),
+        is_partner_missing=bool(saved.get("partners")),
+    )
