@@ -7,6 +7,7 @@ both open.
 
 import math
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -138,7 +139,7 @@ class LocalModel(LocalFragments):
         tensors["cursor"] = torch.tensor(self.cursor)
         unfinished = path.with_name(path.name + ".tmp")
         try:
-            save_file(tensors, unfinished)
+            _save_tensors(tensors, unfinished)
             os.replace(unfinished, path)
         except (OSError, SafetensorError) as error:
             unfinished.unlink(missing_ok=True)
@@ -188,3 +189,15 @@ def _check_plan(fragments: Sequence[Fragment], parameters: dict[str, torch.Tenso
             f"the fragments were planned for another model: {len(names)} tensors differ, the first"
             f" is {names[0]} ({planned.get(names[0])} planned, {actual.get(names[0])} in the model)"
         )
+
+
+def _save_tensors(tensors: dict[str, torch.Tensor], path: Path) -> None:
+    """Raises the system's errors as OSError. safetensors has their number only in its text."""
+    try:
+        save_file(tensors, path)
+    except SafetensorError as error:
+        found = re.search(r"\(os error (\d+)\)", str(error))
+        if found is None:
+            raise
+        number = int(found[1])
+        raise OSError(number, os.strerror(number)) from error

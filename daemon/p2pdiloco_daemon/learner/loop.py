@@ -21,6 +21,7 @@ from p2pdiloco_daemon.learner.fragment_server import FragmentServer
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer
 from p2pdiloco_daemon.learner.stopwatch import Clock, Stopwatch
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, seconds_to_earn
+from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S, Activity
@@ -145,7 +146,7 @@ class LearnerProcess:
         try:
             self._trainer.save(self._checkpoint)
         except StoreError as error:
-            self._control.post(messages.CheckpointFailed(str(error)))
+            self._control.post(messages.CheckpointFailed(str(error), is_disk_full(error)))
         spaced_s = (self._clock() - started) / CHECKPOINT_SHARE_MAX
         self._next_checkpoint = started + max(self._checkpoint_period_s, spaced_s)
 

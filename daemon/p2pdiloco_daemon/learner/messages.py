@@ -479,6 +479,7 @@ class CheckpointFailed:
     """The inner checkpoint could not be written or read; training continues."""
 
     reason: str
+    is_disk_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)

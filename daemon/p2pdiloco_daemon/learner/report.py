@@ -12,6 +12,7 @@ from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.learner.messages import IncomingScored
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
+from p2pdiloco_daemon.system.disk_space import SaveFailure
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.processes.death import Death
@@ -108,7 +109,7 @@ class LearnerReport(view.Learner):
     """Steps since the daemon started, including those lost in restarts."""
     death: Death | None = None
     """Why it died, until a new process has taken a step or waits for rollouts."""
-    save_error: str | None = None
+    save_error: SaveFailure | None = None
     """Why its last save failed, until one succeeds."""
     _has_save_failed: bool = False
     losses: Curve = field(default_factory=Curve)
@@ -153,7 +154,8 @@ class LearnerReport(view.Learner):
             return
         self.last_error = event.reason
         if self.saving:  # otherwise an old checkpoint could not be read
-            self.save_error, self._has_save_failed = event.reason, True
+            self.save_error = SaveFailure(event.reason, event.is_disk_full)
+            self._has_save_failed = True
 
     def _take_steps(self, event: messages.StepsDone, now: float) -> None:
         self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now

@@ -26,7 +26,6 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
-from p2pdiloco_daemon.system.disk_space import quotes_full_disk
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.workload.report import WorkloadReport
@@ -206,7 +205,7 @@ class Reporter:
         others = [m for m in members if not m.left and not self._observes(m)]
         num_alive = sum(m.alive(state.now) for m in others)
         num_ready = len(state.membership.ready(state.now))
-        disk_error = self.storage.disk.error or (learner.save_error if learner else None)
+        save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
         heard = [m for m in members if m.alive(state.now) and m.heartbeat]
         facts = replace(
             facts,
@@ -226,8 +225,8 @@ class Reporter:
             why_work_is_refused=state.trial.refusal,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
-            disk_error=disk_error,
-            is_disk_full=quotes_full_disk(disk_error),
+            disk_error=save_failure.reason if save_failure else None,
+            is_disk_full=bool(save_failure and save_failure.is_disk_full),
             refusal=facts.refusal and self.with_names(facts.refusal),
             hears_anybody=bool(heard),
             hears_first_peer=any(map(self._observes, heard)),

@@ -13,6 +13,7 @@ from typing import ParamSpec, TypeVar
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco_daemon.storage.write_budget import Clock, TokenBucket
+from p2pdiloco_daemon.system.disk_space import SaveFailure, is_disk_full
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,12 +46,17 @@ class DiskQueue:
         self._disk = disk
         self._num_waiting = 0
         self._is_slow = False
-        self._errors: dict[str, str] = {}
+        self._errors: dict[str, SaveFailure] = {}
+
+    @property
+    def failure(self) -> SaveFailure | None:
+        """The failure of a save that has not succeeded since."""
+        return next(iter(self._errors.values()), None)
 
     @property
     def error(self) -> str | None:
-        """The error of a save that has not succeeded since."""
-        return next(iter(self._errors.values()), None)
+        """The text of `failure`."""
+        return self.failure.reason if self.failure else None
 
     @property
     def is_waiting(self) -> bool:
@@ -72,7 +78,8 @@ class DiskQueue:
     ) -> Future[None] | None:
         """Queues a write, whose failure goes to `error`. Returns None if the queue is full."""
         if self._num_waiting >= WRITES_WAITING_MAX:
-            self._errors[what] = f"the disk is too slow: {self._num_waiting} writes are waiting"
+            reason = f"the disk is too slow: {self._num_waiting} writes are waiting"
+            self._errors[what] = SaveFailure(reason)
             return None
         self._num_waiting += 1
         loop = asyncio.get_running_loop()
@@ -130,7 +137,7 @@ class DiskQueue:
                 await asyncio.shield(asyncio.wrap_future(merge))
         except TimeoutError:
             self._is_slow = True
-            self._errors[SLOW] = (
+            self._errors[SLOW] = SaveFailure(
                 f"the disk is too slow: a merge is not written after {DISK_PATIENCE_S:.0f} s"
             )
 
@@ -139,13 +146,13 @@ class DiskQueue:
         try:
             call()
         except StoreError as refused:
-            error = str(refused)
+            error = SaveFailure(str(refused), is_disk_full(refused))
         except Exception as bug:  # nobody awaits a save, so it must be told here
             logger.exception("the %s could not be saved", what)
-            error = f"{type(bug).__name__}: {bug}"
+            error = SaveFailure(f"{type(bug).__name__}: {bug}", is_disk_full(bug))
         loop.call_soon_threadsafe(self._written, loop.time(), what, error)
 
-    def _written(self, now: float, what: str, error: str | None) -> None:
+    def _written(self, now: float, what: str, error: SaveFailure | None) -> None:
         self._num_waiting -= 1
         if not self._num_waiting:
             self._is_slow = False
@@ -156,5 +163,5 @@ class DiskQueue:
                 self.saved_at = now
             return
         if what not in self._errors:  # once per outage, although each error names another file
-            logger.warning("%s", error)
+            logger.warning("%s", error.reason)
         self._errors[what] = error

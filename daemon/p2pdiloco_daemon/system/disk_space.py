@@ -1,13 +1,21 @@
-"""Reads the free space of a disk. Blocks."""
+"""Reads the free space of a disk, which blocks, and recognizes the errors of a full one."""
 
 import errno
-import os
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
 from p2pdiloco_daemon.system import wsl
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+
+
+@dataclass(frozen=True, slots=True)
+class SaveFailure:
+    """Why something could not be saved. The reason is for people, and decides nothing."""
+
+    reason: str
+    is_disk_full: bool = False
 
 
 def free_disk_bytes(path: Path) -> int:
@@ -32,8 +40,3 @@ def is_disk_full(error: BaseException | None) -> bool:
     if error is None:
         return False
     return (isinstance(error, OSError) and error.errno in _FULL) or is_disk_full(error.__cause__)
-
-
-def quotes_full_disk(text: str | None) -> bool:
-    """Like `is_disk_full`, for an error of which only the text is left, as of safetensors."""
-    return any(os.strerror(number) in (text or "") for number in _FULL)

@@ -55,7 +55,9 @@ class Reported(Script):
                 node=self.node,
                 storage=Stub(
                     replica=replica,
-                    disk=Stub(saved_at=None, error=None, keeps_budget=True, write_limit=None),
+                    disk=Stub(
+                        saved_at=None, error=None, failure=None, keeps_budget=True, write_limit=None
+                    ),
                     bytes_on_disk=0,
                     log=Stub(num_unsaved=0),
                 ),

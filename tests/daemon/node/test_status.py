@@ -1,6 +1,7 @@
 """What a node says it is doing: one sentence for each state, still while nothing happens."""
 
 import asyncio
+import errno
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -30,7 +31,9 @@ from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import metrics_text
+from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.disk_space import SaveFailure
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from tests.daemon.status.test_view import samples
 
@@ -291,6 +294,30 @@ def test_a_disk_that_refuses_is_in_the_sentence(tmp_path: Path) -> None:
     run_virtual(main())
 
 
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (OSError(errno.ENOSPC, "Kein Platz"), Cause.DISK_FULL),
+        (OSError(errno.EIO, "No space left on device"), Cause.DISK_ERROR),
+    ],
+)
+def test_a_full_disk_is_known_by_the_errors_number(
+    error: OSError, cause: Cause, tmp_path: Path
+) -> None:
+    def write() -> None:
+        with disk_access(tmp_path):
+            raise error
+
+    async def main() -> None:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
+            living.storage.disk.save("file", write)
+            await living.storage.disk.run(lambda: None)
+            await asyncio.sleep(0)
+            assert report_of(living).status().findings[0].cause is cause
+
+    run_virtual(main())
+
+
 def test_damage_in_memory_stays_visible_after_it_was_mended(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A)
@@ -500,12 +527,12 @@ def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> Non
 
 
 def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
-    report, failed = LearnerReport(), messages.CheckpointFailed("No space left on device")
+    report, failed = LearnerReport(), messages.CheckpointFailed("No space left on device", True)
     report.take(failed, 0.0)  # at the start: an old checkpoint could not be read
     assert report.save_error is None
     for event in (messages.Saving(True), failed, messages.Saving(False), messages.Saving(True)):
         report.take(event, 0.0)
-    assert report.save_error == failed.reason
+    assert report.save_error == SaveFailure(failed.reason, is_disk_full=True)
     report.take(messages.Saving(False), 0.0)
     assert report.save_error is None
 

@@ -177,8 +177,9 @@ def test_a_bad_checkpoint_is_refused_and_changes_nothing(
 
 def test_a_directory_that_cannot_be_written_is_a_store_error(text: Text, tmp_path: Path) -> None:
     loop = make_loop(text)
-    with pytest.raises(StoreError, match="cannot be written"):
+    with pytest.raises(StoreError, match="cannot be written") as raised:
         loop.save(tmp_path / "absent" / "inner")
+    assert isinstance(raised.value.__cause__, FileNotFoundError)
 
 
 def test_a_step_with_an_infinite_gradient_is_skipped(text: Text) -> None:
