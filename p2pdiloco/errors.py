@@ -3,6 +3,7 @@
 P2PDilocoError
 ├── UserError      what the person typed or wrote is wrong; shown as one sentence, exit code 2
 │   ├── DirectoryInUseError   another daemon has locked the directory
+│   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
 │   └── NotConvertibleError   a model that only llama.cpp's own converter may write as GGUF
 ├── StoreError     the disk or a checkpoint on it
 ├── NetworkError   the node's own network process is gone
@@ -31,6 +32,10 @@ class UserError(P2PDilocoError):
 
 class DirectoryInUseError(UserError):
     """Another daemon has locked the directory."""
+
+
+class TooLittleMemoryError(UserError):
+    """Even the smallest way to run a model has run out of memory."""
 
 
 class NotConvertibleError(UserError):

@@ -16,7 +16,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import StoreError, UserError, install_command
+from p2pdiloco.errors import StoreError, TooLittleMemoryError, install_command
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
@@ -122,7 +122,7 @@ class FittedLoop(LocalModel):
             raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
         self._adopt(before.at_most(num_examples).smaller() or before)
         if self.fit == before:
-            raise UserError(
+            raise TooLittleMemoryError(
                 f"out of memory on {self._device} with one sequence at a time; close other "
                 "programs, choose a lower --precision, or join from a larger machine"
             )

@@ -42,11 +42,13 @@ from p2pdiloco_daemon.learner.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE, running_ranks
+from p2pdiloco_daemon.learner.out_of_memory import lacks_memory
+from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE, running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
@@ -249,7 +251,7 @@ if __name__ == "__main__":
         os.write(2, f"{error}\n".encode())
         os._exit(OVERFLOW_CODE)
     except (P2PDilocoError, MemoryError) as error:
-        if not is_out_of_memory(error):  # which makes the next learner smaller, finally 4-bit
+        if not lacks_memory(error):  # which makes the next learner smaller, finally 4-bit
             sys.exit(str(error))
         os.write(2, f"{error}\n".encode(errors="replace"))
         os._exit(OUT_OF_MEMORY_CODE)  # the daemon would not wait for torch to unload

@@ -24,12 +24,11 @@ from setproctitle import setproctitle
 from p2pdiloco.errors import NotFiniteError, P2PDilocoError, one_line
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
-OUT_OF_MEMORY_CODE = 75
-"""The exit code of a learner that needs a smaller fit, and cannot change to one while it runs."""
 OVERFLOW_CODE = 76
 """The exit code of a learner whose model overflows fp16, and must be loaded in another type."""
 

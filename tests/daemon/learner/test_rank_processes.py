@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE
+from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="ranks need Linux")
 

@@ -10,7 +10,7 @@ from tiny_checkpoint import tiny_model
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import NotFiniteError, UserError
+from p2pdiloco.errors import NotFiniteError, TooLittleMemoryError
 from p2pdiloco.learn import inner_loop
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import target_loss
@@ -160,7 +160,7 @@ def test_out_of_memory_repeats_the_same_step_in_smaller_parts() -> None:
 
 
 def test_what_never_fits_is_told() -> None:
-    with pytest.raises(UserError, match="out of memory on cpu with one sequence"):
+    with pytest.raises(TooLittleMemoryError, match="out of memory on cpu with one sequence"):
         loop_of(short_of_memory(0), Fit("float32", 4)).step()
 
 

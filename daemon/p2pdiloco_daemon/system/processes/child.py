@@ -7,6 +7,7 @@ together with its descendants. `supervisor` restarts it.
 import asyncio
 import logging
 import os
+import re
 import signal
 import socket
 from collections.abc import Sequence
@@ -18,7 +19,7 @@ import psutil
 
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
 from p2pdiloco_daemon.system.processes.stacks import DUMP_BYTES_MAX, DUMP_SIGNAL, innermost_frames
@@ -38,6 +39,11 @@ STDERR_TAIL_BYTES = 8192
 
 DUMP_S, DUMPS_MAX = 0.5, 16
 """The time that a hung process has to write its stacks, and the most processes that are asked."""
+
+_ABORTED_FOR_MEMORY = re.compile("out of memory|std::bad_alloc", re.IGNORECASE)
+"""The last words of a driver, or of C++, before an abort for lack of memory."""
+_EXITED_FOR_MEMORY = re.compile("libgomp: Out of memory")
+"""The last words of OpenMP, which exits with the code 1 instead."""
 
 C = TypeVar("C", bound="DataclassInstance")
 """The commands that it takes."""
@@ -108,10 +114,16 @@ class Child(Connection[C]):
         else:
             how = f"exit code {code}"
         lines = self.stderr_tail.decode(errors="replace").strip().splitlines()[-5:]
-        was_killed = code == -signal.SIGKILL and not self.was_killed_here
-        # A driver that aborts the process leaves nothing but its words.
-        blames_memory = any("out of memory" in line.lower() for line in lines)
-        return Death(how, self.name, tuple(map(str.strip, lines)), was_killed or blames_memory)
+        return Death(how, self.name, tuple(map(str.strip, lines)), self._may_lack_memory(lines))
+
+    def _may_lack_memory(self, last_lines: Sequence[str]) -> bool:
+        """Goes by the exit code. Only native code that ends the process leaves nothing but text."""
+        code = self.process.returncode
+        if code == -signal.SIGKILL:
+            return not self.was_killed_here
+        if code == -signal.SIGABRT:
+            return any(_ABORTED_FOR_MEMORY.search(line) for line in last_lines)
+        return code == OUT_OF_MEMORY_CODE or any(map(_EXITED_FOR_MEMORY.match, last_lines))
 
     async def ends_within(self, timeout_s: float) -> bool:
         try:

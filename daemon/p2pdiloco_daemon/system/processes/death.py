@@ -6,6 +6,9 @@ from dataclasses import dataclass
 CRASH_LOOP_DEATHS = 3
 """From so many deaths in a row on, the description says that it is a crash loop."""
 
+OUT_OF_MEMORY_CODE = 75
+"""The exit code of a child that has run out of memory, and cannot take less while it runs."""
+
 _EXCEPTION_LINE = re.compile(r"[\w.]*(Error|Exception)\b")
 
 

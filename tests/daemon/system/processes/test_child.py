@@ -10,6 +10,7 @@ import pytest
 
 from p2pdiloco_daemon.learner.messages import Stop
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 
 
 @pytest.mark.parametrize(
@@ -32,6 +33,31 @@ def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, w
         was_killed_here=was_killed_here,
     )
     assert child.death().reason.startswith(f"the learner process ended: {words}")
+
+
+@pytest.mark.parametrize(
+    ("code", "stderr", "may_lack_memory"),
+    [
+        (OUT_OF_MEMORY_CODE, b"", True),
+        (-signal.SIGKILL, b"", True),
+        (-signal.SIGABRT, b"  what():  CUDA error: out of memory", True),
+        (-signal.SIGABRT, b"  what():  std::bad_alloc", True),
+        (-signal.SIGABRT, b"free(): invalid pointer", False),
+        (1, b"libgomp: Out of memory allocating 8 bytes", True),
+        (1, b"'out of memory.txt' is missing", False),
+    ],
+)
+def test_a_lack_of_memory_is_read_from_text_only_if_native_code_has_ended_the_child(
+    code: int, stderr: bytes, may_lack_memory: bool
+) -> None:
+    child = Child[Stop](
+        "the learner process",
+        cast(asyncio.subprocess.Process, SimpleNamespace(returncode=code)),
+        reader=cast(asyncio.StreamReader, None),
+        writer=cast(asyncio.StreamWriter, None),
+        stderr_tail=stderr,
+    )
+    assert child.death().may_lack_memory is may_lack_memory
 
 
 @pytest.mark.parametrize("refusal", [ProcessLookupError, PermissionError])
