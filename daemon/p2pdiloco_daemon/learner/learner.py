@@ -43,10 +43,10 @@ from p2pdiloco_daemon.learner.messages import (
     Start,
     Stop,
 )
-from p2pdiloco_daemon.learner.rank_processes import OUT_OF_MEMORY_CODE, OVERFLOW_CODE
+from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE
 from p2pdiloco_daemon.system.memory import count_oom_kills
 from p2pdiloco_daemon.system.processes.child import Child, Connection
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive

@@ -73,6 +73,7 @@ from p2pdiloco_daemon.rl.worker.vllm.probe import require_verifiable
 from p2pdiloco_daemon.rl.worker.vllm.server import VllmFailed
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME, keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
@@ -420,5 +421,10 @@ if __name__ == "__main__":
     enable_stack_dumps()
     try:
         main(int(sys.argv[1]), int(sys.argv[2]))
-    except P2PDilocoError as error:
+    except (P2PDilocoError, MemoryError, RuntimeError) as error:
+        if is_out_of_memory(error):  # The errors of vLLM's server arrive only as text.
+            os.write(2, f"{error}\n".encode(errors="replace"))
+            sys.exit(OUT_OF_MEMORY_CODE)
+        if not isinstance(error, P2PDilocoError):
+            raise
         sys.exit(str(error))
