@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import error_of
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 
@@ -107,7 +108,7 @@ async def _round_trip(stream: Stream, request: Any) -> Any:
     except EOFError as error:
         raise ConnectionError("the network process p2pd is gone") from error
     if response.type == p2pd_pb2.Response.ERROR:
-        raise ConnectionError(response.error.msg)
+        raise error_of(response.error.msg)
     return response
 
 

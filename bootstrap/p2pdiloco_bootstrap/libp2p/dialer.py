@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import DialError, combined, reasons_of
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel
@@ -88,16 +89,16 @@ class Dialer:
 
     async def _connect_by_p2pd(self, peer: str, known: Sequence[str]) -> None:
         direct = [address for address in known if not multiaddrs.is_relayed(address)]
-        direct_failure = ""
+        direct_failures: list[OSError] = []
         if direct and direct != known:
             try:
                 return await self._dial(peer, direct, HEAD_START_S)
             except OSError as error:  # after a timeout, p2pd continues this dial
-                direct_failure = f"\n{error}"
+                direct_failures.append(error)
         try:
             await self._dial_patiently(peer, known)
         except ConnectionError as error:  # of an address that has just failed, it says "backoff"
-            raise ConnectionError(f"{error}{direct_failure}".rstrip()) from error
+            raise combined(error, *direct_failures) from error
 
     async def _connect_with_tunnel(self, peer: str, known: Sequence[str], tunnel: Tunnel) -> None:
         direct = [address for address in known if not multiaddrs.is_relayed(address)]
@@ -130,7 +131,7 @@ class Dialer:
                 await self._dial_patiently(peer, [entrance])
             except ConnectionError as error:
                 reason = str(error).partition("\n")[0]
-                raise ConnectionError(f"  * [{TUNNEL}] {reason}") from error
+                raise DialError(f"  * [{TUNNEL}] {reason}", {TUNNEL: reason}) from error
 
         await _first_success(by_p2pd(), by_tunnel())
         with suppress(OSError):
@@ -152,8 +153,8 @@ class Dialer:
             await self._control.connect(peer, encoded)
 
     def _note_failure(self, peer: str, error: ConnectionError) -> None:
-        _, is_tunnel_named, reason = str(error).rpartition(f"[{TUNNEL}] ")
-        if is_tunnel_named:
+        reason = reasons_of(error).get(TUNNEL)
+        if reason is not None:
             why = f"none of its addresses answers, and the tunnel fails ({reason})"
         else:
             whose = "it" if self._tunnel else "this node"
@@ -172,18 +173,18 @@ def has_open_circuit(addresses: Sequence[str], connected: Mapping[str, Sequence[
 
 async def _first_success(*dials: Awaitable[None]) -> None:
     """Returns when one dial succeeds. ConnectionError has the reasons of all, in their order."""
-    reasons: dict[int, str] = {}
+    errors: dict[int, ConnectionError] = {}
 
     async def attempt(number: int, dial: Awaitable[None]) -> None:
         try:
             await dial
         except ConnectionError as error:
-            reasons[number] = str(error)
+            errors[number] = error
         else:
             for task in attempts:
                 task.cancel()
 
     async with asyncio.TaskGroup() as tasks:
         attempts = [tasks.create_task(attempt(*each), name="dial") for each in enumerate(dials)]
-    if len(reasons) == len(dials):
-        raise ConnectionError("\n".join(reasons[number] for number in sorted(reasons)))
+    if len(errors) == len(dials):
+        raise combined(*(errors[number] for number in sorted(errors)))

@@ -17,6 +17,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient, Stream
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import UnsupportedProtocolError
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.serving import counted
 from p2pdiloco_bootstrap.membership import gate as gates
@@ -131,9 +132,10 @@ class Handshakes:
             async with asyncio.timeout(self._round_trips.timeout_s(peer, HANDSHAKE_TIMEOUT_S)):
                 stream = await self._control.open_stream(peer, ADMISSION_PROTOCOL)
                 outcome = await self._meet(peer, stream)
+        except UnsupportedProtocolError:  # Every member answers handshakes.
+            outcome = self._refuse(peer, Refusal.MISSING)
         except OSError as error:
-            is_stranger = "not supported" in str(error)
-            outcome = self._refuse(peer, Refusal.MISSING) if is_stranger else error
+            outcome = error
         finally:
             self._pending.pop(peer).set_result(outcome)
 

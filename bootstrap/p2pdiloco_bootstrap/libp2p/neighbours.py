@@ -7,7 +7,6 @@ is pinged again while it is missing from the table.
 
 import asyncio
 import logging
-import re
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.dialer import TUNNEL
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import reasons_of
 
 log = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class Neighbours:
         try:
             await self._connect(peer)
         except ConnectionError as error:
-            self._set(peer, False, _reasons(str(error), addresses, before))
+            self._set(peer, False, _reasons(error, addresses, before))
         else:
             self._set(peer, True, {})
 
@@ -182,15 +182,19 @@ class Neighbours:
         return PeerID.from_base58(peer) in self._dht.protocol.routing_table.peer_id_to_uid
 
 
-def _reasons(error: str, addresses: Iterable[str], before: Mapping[str, str]) -> dict[str, str]:
-    """Why each address failed, by p2pd's report; "dial backoff" stands for an older reason."""
-    reported = dict(re.findall(r"\* \[([^\]]+)\] (.+)", error))
+def _reasons(
+    error: ConnectionError, addresses: Iterable[str], before: Mapping[str, str]
+) -> dict[str, str]:
+    """Returns why each address has failed. One that p2pd has not tried keeps its older reason."""
+    reported = reasons_of(error)
+    first_line = str(error).partition("\n")[0]
     reasons = {}
     for address in addresses:
-        why = reported.get(address) or error.splitlines()[0]
-        if why == "dial backoff":
+        why = reported.get(address, first_line)
+        if why is None:
             why = before.get(address, "the last attempt failed")
         reasons[address] = why.rpartition("connect: ")[2]
-    if TUNNEL in reported:
-        reasons[TUNNEL] = reported[TUNNEL]
+    tunnel_reason = reported.get(TUNNEL)
+    if tunnel_reason:
+        reasons[TUNNEL] = tunnel_reason
     return reasons

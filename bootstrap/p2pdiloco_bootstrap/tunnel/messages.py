@@ -68,6 +68,8 @@ class Dialed:
     address: str = ""
     """The multiaddr on loopback that leads to the peer's p2pd."""
     failure: str = ""
+    has_timed_out: bool = False
+    """Whether the failure is that nothing has answered."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

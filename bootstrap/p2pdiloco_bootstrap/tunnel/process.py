@@ -68,7 +68,8 @@ class TunnelProcess:
             answer = messages.Dialed(key=key, address=link.entrance())
         except FAILURES as error:
             failure = reason_of(error) or f"no answer within {DIAL_TIMEOUT_S:.0f} s"
-            answer = messages.Dialed(key=key, failure=failure)
+            has_timed_out = isinstance(error, TimeoutError)
+            answer = messages.Dialed(key=key, failure=failure, has_timed_out=has_timed_out)
         self._report()
         _send(answer)
 

@@ -172,7 +172,7 @@ class Tunnel:
         except TimeoutError:
             raise ConnectionError("the tunnel's process does not answer") from None
         if answer.failure:
-            raise ConnectionError(self.problem or self._explained(answer.failure))
+            raise ConnectionError(self.problem or self._explained(answer))
         return answer.address
 
     def hang_up(self, peer: str) -> None:
@@ -325,8 +325,9 @@ class Tunnel:
         if self._input and not self._input.is_closing():
             self._input.write(messages.encode(message))
 
-    def _explained(self, failure: str) -> str:
-        if self.home_relay and failure.startswith("no answer"):
+    def _explained(self, answer: messages.Dialed) -> str:
+        failure = answer.failure
+        if self.home_relay and answer.has_timed_out:
             return f"the relay answers, but the peer gives {failure}: it is off, or has no tunnel"
         return failure
 

@@ -20,6 +20,7 @@ from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.host import HTTP_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import WrongPeerError
 from p2pdiloco_bootstrap.libp2p.reachability import (
     ASK_TIMEOUT_S,
     AUTONAT_PROTOCOL,
@@ -123,7 +124,7 @@ async def _connect(control: P2pdClient, attempt: Attempt) -> None:
 def _why_no_handshake(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
-    if "mismatch" in str(error):
+    if isinstance(error, WrongPeerError):
         return "another peer answers there"
     return str(error).rpartition("] ")[2].strip()[:200]
 

@@ -47,6 +47,7 @@ from p2pdiloco_bootstrap.http.probe_route import (
     UPLOAD_TIMEOUT_S,
 )
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import is_failed_dial
 from p2pdiloco_bootstrap.libp2p.serving import CHUNK_BYTES, Traffic
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_daemon.peers.checked_fetch import Check, CheckedFetch, Fetched, check_payload
@@ -411,7 +412,7 @@ async def asking(peer: str) -> AsyncIterator[None]:
         raise Unreachable(f"{peer} is silent") from error
     except (aiohttp.ClientError, OSError) as error:
         why = str(error) or type(error).__name__
-        if "failed to dial" in why:  # and then all addresses, in lines that no ledger should keep
+        if is_failed_dial(error):  # Its text lists all addresses, which no ledger should keep.
             why = "it cannot be reached"
         raise Unreachable(f"{peer}: {why}") from error
 

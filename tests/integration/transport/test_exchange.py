@@ -42,6 +42,7 @@ from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
+from p2pdiloco_bootstrap.libp2p.p2pd_errors import error_of
 from p2pdiloco_bootstrap.libp2p.serving import (
     MAX_REQUESTS_PER_PEER,
     Body,
@@ -481,7 +482,8 @@ def test_a_donor_with_another_size_is_of_no_use(swarm: Swarm, nodes: list[Node])
 def test_a_failed_dial_is_told_without_its_addresses() -> None:
     async def dial() -> None:
         async with asking("B"):
-            raise ConnectionError("failed to dial B: all dials failed\n  * [/ip4/1.2.3.4] backoff")
+            failure = error_of("failed to dial B: all dials failed\n  * [/ip4/1.2.3.4] backoff")
+            raise ConnectionError(str(failure)) from failure
 
     with pytest.raises(Unreachable, match=r"^B: it cannot be reached$"):
         asyncio.run(dial())
