@@ -59,7 +59,7 @@ class Reporter:
     """Monotonic seconds."""
     export_command: str
     learner: LearnerReport | None = None
-    """None on the bootstrap peer."""
+    """None on the bootstrap peer, and on a node that only serves the final model."""
     owner_view: OwnerView | None = None
     """Only on the bootstrap peer."""
     workload: WorkloadReport = field(default_factory=WorkloadReport)
@@ -129,8 +129,10 @@ class Reporter:
             if served := self.owner_view.own.news.rollouts:
                 status = replace(status, rollouts=view.Rollouts(**served))
         status = self.workload.add_sections(status, self.now())
-        if learner is None:
+        if state.config.is_observer and learner is None:
             return status
+        if learner is None:  # as on a node that only serves the final model
+            return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
         return replace(
             status,
             learner=self._learner(learner),

@@ -526,6 +526,16 @@ def test_a_node_whose_partner_has_gone_silent_is_isolated(tmp_path: Path) -> Non
     play_swarm(tmp_path, scenario)
 
 
+def test_a_node_that_only_serves_does_not_say_that_its_learner_starts(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with open_node(VirtualNetwork(), tmp_path) as living:
+            reporter = report_of(living)
+            reporter.learner = None
+            assert reporter.status().learner.state is view.LearnerState.STOPPED
+
+    run_virtual(main())
+
+
 def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
     report, failed = LearnerReport(), messages.CheckpointFailed("No space left on device", True)
     report.take(failed, 0.0)  # at the start: an old checkpoint could not be read
