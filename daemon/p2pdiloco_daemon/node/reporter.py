@@ -98,14 +98,20 @@ class Reporter:
 
     def _name_of(self, member: Member) -> str:
         """A member without a name goes by that of its invite, if this peer knows that."""
-        if member.name != short_id(member.peer) or self.owner_view is None:
-            return member.name
+        name = self._own_name_of(member) or short_id(member.peer)
+        if name != short_id(member.peer) or self.owner_view is None:
+            return name
         invite = self.owner_view.invite_name_of(member.peer)
-        return invite if invite and invite != DEFAULT_INVITE else member.name
+        return invite if invite and invite != DEFAULT_INVITE else name
+
+    def _own_name_of(self, member: Member) -> str:
+        """Returns what a member calls itself, or did before our restart. It is empty if unknown."""
+        return member.name if member.heartbeat else self.storage.member_names.get(member.peer, "")
 
     def measure(self) -> None:
         members = self.node.state.membership.members.values()
-        names = {short_id(member.peer): self._name_of(member) for member in members}
+        names = {short_id(peer): name for peer, name in self.storage.member_names.items()}
+        names |= {short_id(member.peer): self._name_of(member) for member in members}
         self._names = names | {short_id(self.node.state.me): self.node.state.config.name}
         registers, now = self.node.state.registers, self.now()
         is_current = all(
@@ -205,10 +211,10 @@ class Reporter:
         state, learner = self.node.state, self.learner
         members = state.membership.members.values()
         others = [m for m in members if not m.left and not self._observes(m)]
-        num_alive = sum(m.alive(state.now) for m in others)
         num_ready = len(state.membership.ready(state.now))
         save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
         heard = [m for m in members if m.alive(state.now) and m.heartbeat]
+        silent = [m for m in others if not m.alive(state.now)]
         facts = replace(
             facts,
             is_stopping=self.stopping,
@@ -233,10 +239,10 @@ class Reporter:
             hears_anybody=bool(heard),
             hears_first_peer=any(map(self._observes, heard)),
             has_first_peer_left=any(m.left and self._observes(m) for m in members),
-            silent_names=[name_and_id(m.peer, m.name) for m in others if not m.alive(state.now)],
+            silent_names=[name_and_id(m.peer, self._own_name_of(m)) for m in silent],
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in others),
-            num_silent=len(others) - num_alive,
+            num_silent=len(silent),
             is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
             uplink=1e6 * state.uplink_mb_s,
             needed_uplink=state.plan.needed_uplink if state.plan and state.cannot_help else 0.0,
@@ -309,7 +315,7 @@ class Reporter:
     def _label(self, peer: PeerId) -> str:
         """Returns a member's id and names. The id comes first, since a name can be copied."""
         member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
-        name = member.name if member else short_id(peer)
+        name = (member and self._own_name_of(member)) or short_id(peer)
         names = [] if name == short_id(peer) else [repr(name)]
         names += [f"invite {invite!r}"] if invite else []
         return f"{short_id(peer)} ({', '.join(names)})" if names else short_id(peer)
@@ -453,7 +459,7 @@ class Reporter:
             behind = sum(max(0, r.newest_seen - head.version) for r, head in heads)
         return view.Member(
             peer=member.peer,
-            name=member.name if heartbeat else "",
+            name=self._own_name_of(member),
             alive=member.alive(state.now),
             has_left=member.left,
             ready=bool(heartbeat and heartbeat.ready),

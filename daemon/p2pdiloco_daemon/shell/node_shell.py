@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from p2pdiloco.errors import P2PDilocoError
@@ -24,6 +24,7 @@ from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.shell.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
+from p2pdiloco_daemon.shell.member_names import with_heard_names
 from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
@@ -128,7 +129,9 @@ class NodeShell:
 
     def save(self) -> None:
         """Saves, in the background, what this node needs after a restart."""
-        self.storage.save_json(SAVED_NODE, saved(self.node))
+        names = with_heard_names(self.storage.member_names, self.node.state.membership)
+        self.storage.member_names = names
+        self.storage.save_json(SAVED_NODE, saved(self.node, names))
         self._save_orders()
 
     def _save_orders(self) -> None:
@@ -252,6 +255,6 @@ class NodeShell:
                 self.post(events.StateDamaged(damaged.fragment, damaged.version))
 
 
-def saved(node: Node) -> dict[str, Any]:
+def saved(node: Node, names: Mapping[PeerId, str]) -> dict[str, Any]:
     """Returns what a node needs after a restart, as plain data."""
-    return {"incarnation": node.state.config.incarnation, "core": node.save()}
+    return {"incarnation": node.state.config.incarnation, "core": node.save(), "names": names}

@@ -18,6 +18,7 @@ from p2pdiloco.strategies.settings import config_from_spec
 from p2pdiloco_bootstrap.membership import identity as identities
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.shell.member_names import read_names
 from p2pdiloco_daemon.shell.node_shell import SAVED_NODE, saved
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -82,7 +83,8 @@ def restore_node(
         machine=machine,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
-    storage.store.save_json(SAVED_NODE, saved(node))
+    storage.member_names = read_names(kept.get("names"))
+    storage.store.save_json(SAVED_NODE, saved(node, storage.member_names))
     return node
 
 

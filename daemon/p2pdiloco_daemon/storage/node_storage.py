@@ -86,6 +86,8 @@ class NodeStorage:
         num = len(replica.fragments)
         self.me = PeerId("")
         """Our name in merge records. Until it is set, there is no error feedback."""
+        self.member_names: Mapping[PeerId, str] = {}
+        """The members' names as they were last saved, also by an earlier process."""
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0

@@ -59,6 +59,7 @@ class Reported(Script):
                         saved_at=None, error=None, failure=None, keeps_budget=True, write_limit=None
                     ),
                     bytes_on_disk=0,
+                    member_names={},
                     log=Stub(num_unsaved=0),
                 ),
                 notes=[],

@@ -17,6 +17,7 @@ from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import VirtualNetwork
 from benchmarks.harness.virtual_swarm import VirtualNode
+from p2pdiloco.protocol import events
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.reach import PeerPath
 from p2pdiloco_daemon.learner import learner as learners
@@ -28,6 +29,7 @@ from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.serving import ServingWorkload
 from p2pdiloco_daemon.rl.worker import worker as rollouts
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
+from p2pdiloco_daemon.shell.member_names import read_names
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import metrics_text
@@ -534,6 +536,35 @@ def test_a_node_that_only_serves_does_not_say_that_its_learner_starts(tmp_path: 
             assert reporter.status().learner.state is view.LearnerState.STOPPED
 
     run_virtual(main())
+
+
+def test_an_absent_member_keeps_its_name_through_restarts_of_this_node(tmp_path: Path) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        state = swarm.nodes[B].node.state
+        state.config = replace(state.config, name="kitchen")
+        await swarm.train(10)
+        await swarm.kill(B)
+        for _ in range(2):
+            swarm.nodes[A].shell.save()
+            await swarm.train(0.001)
+            await swarm.kill(A)
+            swarm.start(A)
+            await swarm.train(1)
+        swarm.nodes[A].shell.post(events.PeersFound((swarm.peer(B),)))
+        await swarm.train(1)
+        reporter = report_of(swarm.nodes[A])
+        reporter.measure()
+        assert reporter.status().members[1].name == "kitchen"
+        assert reporter.with_names(swarm.peer(B)).startswith("kitchen (")
+
+    play_swarm(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("saved", [None, ["anna"], {"anna": 1}, {"anna": "\x1b[2J"}])
+def test_damaged_names_are_left_out(saved: object) -> None:
+    assert read_names(saved) == {}
 
 
 def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:

@@ -1,0 +1,32 @@
+"""Keeps the members' names through a restart, after which the core knows only their ids."""
+
+from collections.abc import Mapping
+
+from p2pdiloco.display import short_id
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.names import shown_name
+
+NAMES_KEPT = 32
+"""The most names that are saved, which is twice the members whose addresses a restart knows."""
+
+
+def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dict[PeerId, str]:
+    """Returns the names to keep. Those of the members that were heard last come last."""
+    kept = dict(names)
+    for member in reversed(membership.last_heard(NAMES_KEPT)):
+        kept.pop(member.peer, None)
+        if member.name != short_id(member.peer):
+            kept[member.peer] = member.name
+    return dict(list(kept.items())[-NAMES_KEPT:])
+
+
+def read_names(saved: object) -> dict[PeerId, str]:
+    """Returns the names in a saved file, and leaves out those that are not fit to be shown."""
+    if not isinstance(saved, dict):
+        return {}
+    return {
+        PeerId(peer): name
+        for peer, name in saved.items()
+        if isinstance(name, str) and shown_name(peer, name) == name
+    }
