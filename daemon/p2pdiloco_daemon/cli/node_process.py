@@ -37,7 +37,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.cli.options.limit_flags import given_limits
 from p2pdiloco_daemon.cli.options.ports import announced_addresses, require_free
-from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.cli.runs.local_runs import LocalPeer, LocalRun, Need, Purpose, take_directory
 from p2pdiloco_daemon.cli.runs.node_place import place_for_member
 from p2pdiloco_daemon.limits.backends import TORCH, require_backend
 from p2pdiloco_daemon.limits.controller import Controller
@@ -279,7 +279,24 @@ def _standby(
         attaches=arguments.attach,
         supervisor_fd=arguments.supervisor_fd,
         serve_until=arguments.serve_until,
+        is_unconfirmed=_is_unconfirmed(arguments.dir, control.state.record),
     )
+
+
+def _is_unconfirmed(directory: Path, record: Record) -> bool:
+    """Whether the directory's node has finished with a model that may not be the final one."""
+    if record.ended != "finished" and not is_undelivered(directory):
+        return False
+    # imported late, since most paused nodes have not finished, and are to stay small
+    from p2pdiloco_daemon.cli.runs.freshness import saved_progress
+
+    peer = LocalPeer.read(directory)
+    try:
+        saved = saved_progress(peer, LocalRun((peer,)))
+    except UserError as error:  # which must not end a paused node
+        logger.warning("it is not known whether this node's model is the final one: %s", error)
+        return True
+    return saved.has_finished and not saved.is_final
 
 
 def _run_node(

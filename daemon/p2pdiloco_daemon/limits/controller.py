@@ -109,11 +109,14 @@ class Controller:
     def upload_bytes_per_s(self) -> float | None:
         return self.limits.upload_bits_per_s and self.limits.upload_bits_per_s / 8
 
-    def shown(self, status: Status) -> Status:
-        """Adds the limits, and a pause or a new start in place of whatever else it would say."""
+    def shown(self, status: Status, is_unconfirmed: bool = False) -> Status:
+        """Adds the limits, and a pause or a new start in place of whatever else it would say.
+        A pause warns if the node has finished with a model that `is_unconfirmed`."""
         status = replace(status, control=self.status)
         if (pause := self.status.pause) or self.comes_back:
-            facts = Facts(pause=pause) if pause else Facts(starting="Saving, to start anew.")
+            facts = Facts(
+                pause=pause, is_unconfirmed=is_unconfirmed, starting="Saving, to start anew."
+            )
             told = diagnose(facts)
             return replace(status, state=told.state, sentence=told.sentence, findings=told.findings)
         return status

@@ -48,6 +48,8 @@ class Standby:
     attaches: bool
     supervisor_fd: int | None
     serve_until: float | None = None
+    is_unconfirmed: bool = False
+    """Whether the node has finished with a model that may not be the final one."""
 
     def wait(self) -> Next:
         """Returns RUN once this thread has imported `APP`. No other thread has then run torch, so
@@ -68,9 +70,9 @@ class Standby:
 
         def read() -> view.Status:
             status = builder.build()
-            if control.status.pause:
+            if control.status.pause or self.serve_until:
                 status = replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
-            return control.shown(status)
+            return control.shown(status, self.is_unconfirmed)
 
         async def refuse(_request: web.Request) -> web.Response:
             return web.json_response(api_error(503, read().sentence), status=503)

@@ -26,6 +26,15 @@ def finished(facts: Facts) -> Finding | None:
 def paused(facts: Facts) -> Finding | None:
     if facts.pause is None:
         return None
+    if facts.is_unconfirmed:
+        finding = Finding.of(
+            Cause.PAUSED,
+            facts.pause.sentence,
+            "This node has finished, but no other machine has confirmed its model.",
+            "To get the final model, let this node run while the run's owner or another member is "
+            "online, and export after that. A paused node fetches nothing.",
+        )
+        return replace(finding, tone="warn")
     return Finding.of(
         Cause.PAUSED,
         facts.pause.sentence,

@@ -1,0 +1,58 @@
+"""What the page of a paused node says about the model in its directory."""
+
+import asyncio
+import socket
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import aiohttp
+import pytest
+from saved_runs import SavedRun
+
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+
+pytestmark = pytest.mark.usefixtures("data")
+
+
+def paused_status(directory: Path) -> JsonObject:
+    """Pauses the directory's node, and returns what the page of its standby answers."""
+    control = Controller(directory, load_kept(directory), Machine(1 << 34, 8))
+    arguments = join.own_parser().parse_args([f"--dir={directory}"])
+
+    async def ask(page: socket.socket) -> JsonObject:
+        url = f"http://127.0.0.1:{page.getsockname()[1]}/"
+        await control.act("pause", {})
+        standby = node_process._standby(arguments, Mock(page=page, page_url=url), control)
+        serving = asyncio.create_task(standby._serve(Mock(is_under_way=False)))
+        async with aiohttp.ClientSession() as session, session.get(f"{url}api/status") as answer:
+            status: JsonObject = await answer.json()
+        await control.act("leave", {})
+        await serving
+        return status
+
+    with closing(socket.create_server(("127.0.0.1", 0))) as page:
+        return asyncio.run(ask(page))
+
+
+@pytest.mark.parametrize(
+    ("case", "is_warned"),
+    [("alone", True), ("serving", True), ("confirmed", False), ("extended", False)],
+)
+def test_a_paused_node_warns_of_an_unconfirmed_model(case: str, is_warned: bool) -> None:
+    num_merges = 5 if case == "extended" else 10
+    node = SavedRun.named("a").node(num_merges, None if case == "serving" else "finished")
+    if case == "serving":
+        (node / UNDELIVERED_FILE).touch()
+    if case != "confirmed":
+        (node / "node.json").unlink(missing_ok=True)
+    status = paused_status(node)
+    [finding] = status["findings"]
+    assert status["state"] == "paused"
+    assert ("no other machine has confirmed" in status["sentence"]) is is_warned
+    assert (finding["tone"] == "warn") is is_warned
