@@ -3,20 +3,17 @@
 import asyncio
 import logging
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 
-from p2pdiloco.optim.fragment_state import FragmentState
-from p2pdiloco.protocol.lineage import unpack_record
 from p2pdiloco_daemon.peers.client import Refused
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import export_command as export_command
-from p2pdiloco_daemon.storage.store import Store
 
 RETRY_S = 5.0
 LAST_POLL_S = 2.0
@@ -94,7 +91,7 @@ async def final_model_saved(shell: NodeShell) -> None:
         held = [
             state for p in storage.replica.fragments if (state := storage.replica.state(p.index))
         ]
-        unsaved = await storage.disk.run(_unsaved, storage.store, held)
+        unsaved = await storage.disk.run(storage.unsaved, held)
         if not unsaved:
             await _drop_old_model(shell)
             return
@@ -160,15 +157,3 @@ def _mark_undelivered(directory: Path, is_undelivered: bool) -> None:
             path.touch()
         else:
             path.unlink(missing_ok=True)
-
-
-def _unsaved(store: Store, states: Sequence[FragmentState]) -> list[FragmentState]:
-    return [state for state in states if _saved_digest(store, state.fragment) != state.digest]
-
-
-def _saved_digest(store: Store, fragment: int) -> str | None:
-    """Returns the digest of the state that a restart or an export would reach."""
-    stored = store.load(fragment)
-    if stored and stored.merges:
-        return unpack_record(stored.merges[-1].record).state_digest
-    return stored.state.digest if stored else None

@@ -42,6 +42,8 @@ class DiskQueue:
         """The newest write of each item that is over budget."""
         self.saved_at: float | None = None
         """When a save last succeeded while none was failing. A small file may fit a full disk."""
+        self.has_failed = False
+        """Whether any save has failed or was skipped. The disk thread may read it."""
         self._budgets: dict[str, tuple[TokenBucket, int]] = {}
         self._disk = disk
         self._num_waiting = 0
@@ -80,10 +82,16 @@ class DiskQueue:
         if self._num_waiting >= WRITES_WAITING_MAX:
             reason = f"the disk is too slow: {self._num_waiting} writes are waiting"
             self._errors[what] = SaveFailure(reason)
+            self.has_failed = True
             return None
         self._num_waiting += 1
         loop = asyncio.get_running_loop()
         return self._disk.submit(self._write, loop, what, lambda: call(*args, **kwargs))
+
+    def run_last(self, call: Callable[[], None]) -> None:
+        """Queues a call behind all writes, also if the queue is full. Nobody waits for it."""
+        self._num_waiting += 1
+        self._disk.submit(self._write, asyncio.get_running_loop(), "last state", call)
 
     def set_budget(self, what: str, share: float, num_bytes: int) -> None:
         """Gives an item a share of the write budget. Each write of it costs `num_bytes`."""
@@ -150,6 +158,8 @@ class DiskQueue:
         except Exception as bug:  # nobody awaits a save, so it must be told here
             logger.exception("the %s could not be saved", what)
             error = SaveFailure(f"{type(bug).__name__}: {bug}", is_disk_full(bug))
+        if error:
+            self.has_failed = True
         loop.call_soon_threadsafe(self._written, loop.time(), what, error)
 
     def _written(self, now: float, what: str, error: SaveFailure | None) -> None:

@@ -34,7 +34,7 @@ from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight
+from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight, unpack_record
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.storage.arriving import PartialDownloads
@@ -312,6 +312,32 @@ class NodeStorage:
                 self.disk.save(
                     _snapshots_name(p), self.log.flush, p, self._leases.versions(p, held.version)
                 )
+
+    def flush_at_exit(self) -> None:
+        """Queues all deferred writes, and then a warning if the newest model is not on disk."""
+        self.flush()
+        held = (self.replica.state(fragment.index) for fragment in self.replica.fragments)
+        states = [state for state in held if state]
+        self.disk.run_last(lambda: self._warn_if_unsaved(states))
+
+    def _warn_if_unsaved(self, states: Sequence[FragmentState]) -> None:
+        """Reads the disk only if a save has ever failed, since a large model is slow to read."""
+        if self.disk.has_failed and self.unsaved(states):
+            logger.warning(
+                "the newest model could not be saved, and is dropped now that this node stops. "
+                "An export from here gives an older one. When the disk has room and the node "
+                "starts again, it fetches the model from a peer that still has it"
+            )
+
+    def unsaved(self, states: Sequence[FragmentState]) -> list[FragmentState]:
+        """Returns the states that a restart would not reach. This blocks."""
+        return [state for state in states if self._saved_digest(state.fragment) != state.digest]
+
+    def _saved_digest(self, fragment: int) -> str | None:
+        stored = self.store.load(fragment)
+        if stored and stored.merges:
+            return unpack_record(stored.merges[-1].record).state_digest
+        return stored.state.digest if stored else None
 
     async def answer_save_request(self) -> None:
         """Flushes if an export has asked."""

@@ -15,7 +15,7 @@ from p2pdiloco.protocol.allowance import Allowance
 from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.peers.client import Refused, Unreachable
-from p2pdiloco_daemon.shell.finish import deliver, leave_when_finished
+from p2pdiloco_daemon.shell.finish import deliver, final_model_saved, leave_when_finished
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 
 END_TOKENS = 100 * TOKENS_PER_STEP
@@ -104,3 +104,25 @@ def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
         assert [each.state.digest for each in saved] == living.digests
 
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+
+
+@pytest.mark.parametrize("disk_is", ["fine", "full", "mended"])
+def test_a_node_that_stops_says_so_if_it_drops_its_model(
+    disk_is: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = FullDisk(monkeypatch)
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(10)
+        disk.is_full = disk_is != "fine"
+        living = swarm.nodes[A]
+        await living.shell.finished.wait()
+        if disk_is == "mended":
+            disk.is_full = False
+            await final_model_saved(living.shell)
+        living.storage.flush_at_exit()
+        await living.storage.disk.run(lambda: None)
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+    assert ("is dropped now that this node stops" in caplog.text) == (disk_is == "full")
