@@ -142,7 +142,7 @@ def open_storage(
         try:
             yield storage
         finally:
-            storage.flush()
+            storage.flush_at_exit()
 
 
 @asynccontextmanager
