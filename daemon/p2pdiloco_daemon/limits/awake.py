@@ -9,6 +9,7 @@ import logging
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from typing import Protocol
 
 from p2pdiloco_daemon.limits import sensors
 from p2pdiloco_daemon.system import wsl
@@ -31,12 +32,18 @@ quotes, which a command line of Windows may lose."""
 logger = logging.getLogger(__name__)
 
 
+class Told(Protocol):
+    """What the user was told, also by the processes that a pause has replaced."""
+
+    is_told_of_sleep: bool
+
+
 @asynccontextmanager
 async def keeping_awake(
-    why: str, is_wanted: Callable[[], bool] = lambda: True
+    why: str, is_wanted: Callable[[], bool] = lambda: True, told: Told | None = None
 ) -> AsyncIterator[None]:
     """Blocks sleep while `is_wanted` on mains power. Where it cannot, it says so once."""
-    keeping = asyncio.create_task(_keep_awake(why, is_wanted), name="keeping awake")
+    keeping = asyncio.create_task(_keep_awake(why, is_wanted, told), name="keeping awake")
     try:
         yield
     finally:
@@ -46,7 +53,7 @@ async def keeping_awake(
             keeping.result()
 
 
-async def _keep_awake(why: str, is_wanted: Callable[[], bool]) -> None:
+async def _keep_awake(why: str, is_wanted: Callable[[], bool], told: Told | None) -> None:
     async def is_due() -> bool:
         return is_wanted() and not await asyncio.to_thread(sensors.is_on_battery)
 
@@ -59,7 +66,12 @@ async def _keep_awake(why: str, is_wanted: Callable[[], bool]) -> None:
             await asyncio.sleep(POLL_S)
     except OSError as error:
         words = "this machine cannot be kept awake (%s); if it sleeps, turn that off"
+        if told and told.is_told_of_sleep:
+            logger.debug(words, error)
+            return
         logger.info(words, error, extra=ESSENTIAL)
+        if told:
+            told.is_told_of_sleep = True
 
 
 @asynccontextmanager

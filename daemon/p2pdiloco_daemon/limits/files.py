@@ -92,6 +92,8 @@ class ControlState:
     use_min_memory: bool = False
     """Whether the learner takes its smallest fit, because a larger one broke the memory limit."""
     failed_start: FailedStart | None = None
+    is_told_of_sleep: bool = False
+    """Whether the node has said that it cannot keep this machine awake."""
 
 
 def load_kept(directory: Path) -> ControlState:

@@ -10,10 +10,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from pydantic import TypeAdapter
 
 from benchmarks.harness.daemons import wait_until
 from p2pdiloco_daemon.limits import awake, sensors
 from p2pdiloco_daemon.limits.awake import keeping_awake
+from p2pdiloco_daemon.limits.files import ControlState
 
 WSL = "5.15.167.4-microsoft-standard-WSL2"
 HOLDER = f"""
@@ -118,3 +120,23 @@ def test_a_lock_that_cannot_be_had_is_mentioned_once(
     asyncio.run(scenario())
     [message] = caplog.messages
     assert "cannot be kept awake" in message and cause in message
+
+
+def test_a_lock_that_cannot_be_had_is_not_mentioned_again_after_a_pause(
+    lock: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, awake.__name__)
+    stand_in(lock.parent, "echo Failed to inhibit: Access denied >&2; exit 1")
+    handover = TypeAdapter(ControlState)
+
+    def levels() -> list[int]:
+        return [record.levelno for record in caplog.records if record.name == awake.__name__]
+
+    async def process(state: ControlState) -> ControlState:
+        num_before = len(levels())
+        async with keeping_awake("Testing", told=state):
+            await until(lambda: len(levels()) > num_before)
+        return handover.validate_json(handover.dump_json(state))
+
+    asyncio.run(process(asyncio.run(process(ControlState()))))
+    assert levels() == [logging.INFO, logging.DEBUG]
