@@ -166,7 +166,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         write_cache_to_join, signed.spec, options, limit, control.threads
     )
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(keeping_awake("Training a model", context.status.has_work))
+        awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
+        await stack.enter_async_context(awake)
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory, writes = context.node_dir.directory, control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
