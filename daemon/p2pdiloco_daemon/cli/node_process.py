@@ -17,7 +17,7 @@ import os
 import shlex
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import replace
@@ -54,14 +54,20 @@ from p2pdiloco_daemon.node.delivery_lease import (
     revoke_lease,
 )
 from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, take_over
-from p2pdiloco_daemon.node.new_key import discard_key
+from p2pdiloco_daemon.node.new_key import discard_key, require_new_key_admitted
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, is_owners, remember_last_node
 from p2pdiloco_daemon.storage.files import lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.join_options import option_words, remember_options, remembered_options
-from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered, page_port
+from p2pdiloco_daemon.storage.node_directory import (
+    IDENTITY_FILE,
+    JOIN_FILE,
+    NodeDirectory,
+    joined_run,
+    open_directory,
+)
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.storage.ownership import refuse_relay
@@ -78,6 +84,24 @@ logger = logging.getLogger(__name__)
 
 def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> int:
     """`recall` adds the options of the last start to `arguments`."""
+    taken_over: list[Path] = []
+    try:
+        return _join(arguments, recall, taken_over.append)
+    except P2PDilocoError:
+        for directory in filter(is_undelivered, taken_over):
+            logger.warning(
+                "this `join` has stopped the process that served the final model; to serve it "
+                "again: p2pdiloco join --dir %s",
+                shlex.quote(str(directory.absolute())),
+            )
+        raise
+
+
+def _join(
+    arguments: argparse.Namespace,
+    recall: Callable[[argparse.Namespace], None],
+    on_takeover: Callable[[Path], None],
+) -> int:
     machine, options_before = this_machine(), None
     if arguments.handover_fd is not None:
         configure_logging()
@@ -88,7 +112,7 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
                 logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
                 return 0
             arguments.serve_until = None
-    elif claim := _claim(arguments, recall, machine):
+    elif claim := _claim(arguments, recall, machine, on_takeover):
         arguments, options_before, inherited, state = claim
     else:
         return 0
@@ -117,9 +141,13 @@ class _Claim(NamedTuple):
 
 
 def _claim(
-    typed: argparse.Namespace, recall: Callable[[argparse.Namespace], None], machine: Machine
+    typed: argparse.Namespace,
+    recall: Callable[[argparse.Namespace], None],
+    machine: Machine,
+    on_takeover: Callable[[Path], None] = lambda _directory: None,
 ) -> _Claim | None:
-    """Chooses and locks the directory. Returns None if the node is not to start."""
+    """Chooses and locks the directory. Returns None if the node is not to start. `on_takeover` is
+    called if that stops a process that serves the final model."""
     arguments, options_before = copy(typed), None
     _check(arguments, recall)
     if arguments.unless_ended and (ended := why_ended(arguments.dir)):
@@ -128,11 +156,12 @@ def _claim(
     with suppress(UserError):  # damaged ones are replaced
         options_before = remembered_options(arguments.dir) or ()
     try:
-        return _Claim(arguments, options_before, *_claim_directory(arguments, machine))
+        return _Claim(arguments, options_before, *_claim_directory(arguments, machine, on_takeover))
     except DirectoryInUseError:
         if typed.invite is None or _directory(typed) == arguments.dir:
             raise
-    return _claim(typed, recall, machine)  # another `join` chose it at the same moment
+    # Another `join` chose it at the same moment.
+    return _claim(typed, recall, machine, on_takeover)
 
 
 @contextmanager
@@ -193,25 +222,19 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
 
 
 def _claim_directory(
-    arguments: argparse.Namespace, machine: Machine
+    arguments: argparse.Namespace, machine: Machine, on_takeover: Callable[[Path], None]
 ) -> tuple[InheritedFds, ControlState]:
     """Locks the directory, and stores in it what the invite and the options say."""
     directory: Path = arguments.dir
     if has_lease(directory):
         if is_in_use(directory):
+            _check_before_takeover(arguments, machine)
             print("taking over from the process that serves the final model", flush=True)
+            on_takeover(directory)
         revoke_lease(directory)
     if arguments.new_key:
         lock_directory(directory).close()  # A running node is named as such, and not by its port.
-    if _insists_on_port(arguments):
-        require_free("127.0.0.1", arguments.port, "--port")
-    host, port = arguments.listen
-    require_free(host, port, "--listen")
-    if announced_addresses(arguments.announce) and not port:
-        raise UserError(
-            "--announce names a port that leads to this node, so the node needs a fixed one; "
-            "add --listen 0.0.0.0:PORT"
-        )
+    _require_ports(arguments)
     if arguments.is_default_dir:
         remember_last_node(directory)
     configure_logging()
@@ -236,6 +259,43 @@ def _claim_directory(
     if log_file_path():
         logger.info("the full log is in %s", log_file_path(), extra=ESSENTIAL)
     return inherited, state
+
+
+def _check_before_takeover(arguments: argparse.Namespace, machine: Machine) -> None:
+    """Raises UserError for what would refuse this `join` after it has stopped the serving process.
+    It writes nothing, since that process still owns the directory."""
+    directory: Path = arguments.dir
+    node_dir = joined_run(directory, arguments.invite and read_invite(arguments.invite).run_id)
+    if node_dir is None:
+        return
+    _require_ports(arguments, _ports_of_running_node(node_dir))
+    if arguments.new_key:
+        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        require_new_key_admitted(directory, arguments.invite, orders)
+    _record_at_join(load_kept(directory).record, arguments, machine)
+
+
+def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
+    """Returns the ports of its page and of its peers, which are free once it has stopped."""
+    listen_port = node_dir.last_port()
+    with suppress(UserError, ValueError):  # Damaged options name no port.
+        for word in remembered_options(node_dir.directory) or ():
+            if word.startswith("--listen="):
+                listen_port = int(word.rpartition(":")[2]) or listen_port
+    return {page_port(node_dir.directory), listen_port}
+
+
+def _require_ports(arguments: argparse.Namespace, soon_free: Container[int | None] = ()) -> None:
+    """Raises UserError unless the node can have the addresses that its options name."""
+    if _insists_on_port(arguments) and arguments.port not in soon_free:
+        require_free("127.0.0.1", arguments.port, "--port")
+    host, port = arguments.listen
+    require_free(host, 0 if port in soon_free else port, "--listen")
+    if announced_addresses(arguments.announce) and not port:
+        raise UserError(
+            "--announce names a port that leads to this node, so the node needs a fixed one; "
+            "add --listen 0.0.0.0:PORT"
+        )
 
 
 def _keep_log(arguments: argparse.Namespace) -> None:

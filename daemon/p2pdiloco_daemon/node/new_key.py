@@ -32,14 +32,16 @@ def discard_key(directory: Path, invite_text: str | None, orders: OrderLog) -> N
 
     Raises UserError, and removes nothing, if the run would not admit a new key.
     """
-    if (directory / CERTIFICATE_FILE).exists():
-        _require_usable(invite_text, orders)
+    require_new_key_admitted(directory, invite_text, orders)
     for name in _FILES_OF_A_KEY:
         with disk_access(directory / name):
             (directory / name).unlink(missing_ok=True)
 
 
-def _require_usable(invite_text: str | None, orders: OrderLog) -> None:
+def require_new_key_admitted(directory: Path, invite_text: str | None, orders: OrderLog) -> None:
+    """Raises UserError if the directory's run would not admit a new key. This blocks."""
+    if not (directory / CERTIFICATE_FILE).exists():
+        return
     invite = read_invite(invite_text) if invite_text else None
     if invite is None or invite.grant is None:
         raise UserError(

@@ -80,7 +80,7 @@ class NodeDirectory:
 
         Returns 0 if no port can be bound; the listener then reports why.
         """
-        last = self._last_port()
+        last = self.last_port()
         port = _free_port(host, last) or _free_port(host, 0)
         if port != last:
             _write(self.directory / LISTEN_FILE, json.dumps(port).encode())
@@ -88,10 +88,11 @@ class NodeDirectory:
 
     def last_free_port(self, host: str) -> int:
         """Returns the previous port if it is free, or else 0. Nothing is saved."""
-        last = self._last_port()
+        last = self.last_port()
         return last and _free_port(host, last)
 
-    def _last_port(self) -> int:
+    def last_port(self) -> int:
+        """Returns the port that the node chose last, or 0 if it has chosen none."""
         with suppress(OSError, ValueError, RecursionError):
             match json.loads((self.directory / LISTEN_FILE).read_bytes()):
                 case int(port) if 0 < port < 1 << 16:

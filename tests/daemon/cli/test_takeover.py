@@ -1,0 +1,110 @@
+"""A `join` stops the process that serves the final model only if it can take its place."""
+
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
+from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.limits.files import CONTROL_FILE
+from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, revoke_lease
+from p2pdiloco_daemon.node.standby import Next
+from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+
+pytestmark = pytest.mark.usefixtures("data")
+
+OWNER = Identity.generate()
+
+
+@dataclass(frozen=True)
+class Server:
+    """It holds the lock, the lease and the ports of a serving process."""
+
+    directory: Path
+    page_port: int
+    listen_port: int
+
+
+def invite_to(run_id: str) -> str:
+    address = f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"
+    return make_invite(OWNER, run_id, [address], time.time() + 3600, Identity.generate())
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    for name in ("configure_logging", "open_log_file"):
+        monkeypatch.setattr(node_process, name, Mock())
+    monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.EXIT))
+    directory = tmp_path / "node"
+    words = [invite_to("ab" * 16), f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0"]
+    claim = node_process._claim(join.own_parser().parse_args(words), Mock(), this_machine())
+    assert claim
+    with ExitStack() as held:
+        held.enter_context(closing(claim.inherited))
+        listen_port = held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        remember_options(directory, [f"--listen=127.0.0.1:{listen_port}"])
+        (directory / UNDELIVERED_FILE).parent.mkdir()
+        (directory / UNDELIVERED_FILE).touch()
+        grant_lease(directory)
+
+        def exit_and_revoke(directory: Path) -> None:
+            held.close()
+            revoke_lease(directory)
+
+        monkeypatch.setattr(node_process, "revoke_lease", exit_and_revoke)
+        yield Server(directory, claim.inherited.port, listen_port)
+
+
+def run_join(server: Server, *words: str) -> int:
+    options = [f"--dir={server.directory}", "--port=0", "--listen=127.0.0.1:0", *words]
+    return node_process.run_join(join.own_parser().parse_args(options), Mock())
+
+
+@pytest.mark.parametrize(
+    ("words", "refusal"),
+    [
+        ("{other_run}", "belongs to run"),
+        ("--port={taken}", "cannot be used"),
+        ("--listen=127.0.0.1:{taken}", "cannot be used"),
+        ("--announce=192.0.2.1:8600", "needs a fixed one"),
+        ("--new-key", "needs an invite"),
+    ],
+)
+def test_a_refused_join_leaves_the_server_running(server: Server, words: str, refusal: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        word = words.format(other_run=invite_to("cd" * 16), taken=other_program.getsockname()[1])
+        with pytest.raises(UserError, match=refusal):
+            run_join(server, word)
+    assert has_lease(server.directory)
+
+
+def test_a_damaged_file_of_limits_leaves_the_server_running(server: Server) -> None:
+    (server.directory / CONTROL_FILE).write_text("{")
+    with pytest.raises(UserError, match="is damaged"):
+        run_join(server)
+    assert has_lease(server.directory)
+
+
+def test_a_join_may_ask_for_the_servers_own_ports(server: Server) -> None:
+    ports = f"--port={server.page_port}", f"--listen=127.0.0.1:{server.listen_port}"
+    assert run_join(server, *ports) == 0
+    assert not has_lease(server.directory)
+
+
+def test_a_join_that_fails_after_the_takeover_says_how_to_serve_again(
+    server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(node_process, "_standby", Mock(side_effect=UserError("no such device")))
+    with pytest.raises(UserError, match="no such device"):
+        run_join(server)
+    assert f"to serve it again: p2pdiloco join --dir {server.directory}" in caplog.text
