@@ -223,6 +223,7 @@ class Reporter:
             is_settled=self.node.is_settled and not state.is_ending,
             ending=self.node.ending.explanation if state.is_ending else "",
             is_unconfirmed=self.node.ending.is_finished and not self.node.ending.is_final,
+            only_serves=learner is None and not state.config.is_observer,
             awaited=state.awaited,
             num_fragments_held=sum(r.chain is not None for r in state.registers),
             num_fragments=len(state.registers),

@@ -36,6 +36,8 @@ class Facts:
     """The core's sentence, while the node is ready and waits for the common start."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
+    only_serves: bool = False
+    """Whether the node has started without a learner, to serve its model to the owner."""
     ending: str = ""
     num_fragments_held: int = 0
     num_fragments: int = 0

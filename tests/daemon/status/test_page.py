@@ -16,7 +16,8 @@ from playwright.sync_api import Browser, Page, expect
 from protocol_builders import B, C
 
 from p2pdiloco.limits.settings import Machine
-from p2pdiloco.protocol.orders import Revocation
+from p2pdiloco.protocol.end_stages import EndStage
+from p2pdiloco.protocol.orders import Finish, Revocation
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, load_record
@@ -27,7 +28,7 @@ from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.system.processes.death import Death
-from tests.daemon.node.test_run_status import first_peer
+from tests.daemon.node.test_run_status import Reported, first_peer
 from tests.daemon.rl.openai.test_routes import Worker, node_page, part
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
@@ -161,6 +162,19 @@ def test_it_shows_each_workers_share_of_the_tokens(page: Page, node: Served) -> 
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     shows(page, node, replace(status(), dispatching=view.Dispatching(workers=[worker])))
     expect(rows).to_have_text(["0 turns, 0 tokens"])
+
+
+def test_a_node_that_only_serves_shows_nothing_of_training(page: Page, node: Served) -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    run.node.state.end.stage = EndStage.FINISHED
+    run.reporter.learner = None
+    shows(page, node, run.reporter.status())
+    expect(page.locator("#detail")).to_contain_text("It serves its model")
+    expect(page.locator("#export")).to_contain_text("export the present model")
+    expect(button(page, "Leave the run…")).to_be_visible()
+    for part_of_training in ("#headline", "#chart-card", "#trial-card"):
+        expect(page.locator(part_of_training)).to_be_hidden()
 
 
 def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served) -> None:

@@ -9,7 +9,7 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.network import connection
-from p2pdiloco_daemon.status.rules.wording import as_sentence
+from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES, as_sentence
 
 _SCRIPT_HANGS = "If it hangs, restart it yourself: the node never ends a script."
 _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
@@ -44,7 +44,8 @@ def without_training(facts: Facts) -> Finding | None:
             held = f"{facts.num_fragments_held} of {facts.num_fragments} fragments are here"
             return Finding.of(Cause.FETCHING_MODEL, f"Fetching the model: {held}.")
         case Condition.FINISHING:
-            return Finding.of(Cause.FINISHING, f"The run is ending: {facts.ending}.")
+            detail = ONLY_SERVES if facts.only_serves else ""
+            return Finding.of(Cause.FINISHING, f"The run is ending: {facts.ending}.", detail)
         case Condition.FOLLOWING:
             shown = Cause.TRAINING if facts.trains_beside else Cause.FOLLOWING
             return replace(Finding.of(Cause.FOLLOWING, facts.activity), label=shown.label)

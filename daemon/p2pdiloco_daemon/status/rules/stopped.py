@@ -5,12 +5,14 @@ from dataclasses import replace
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
+from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES
 
 
 def finished(facts: Facts) -> Finding | None:
     if facts.condition is not Condition.FINISHED:
         return None
-    finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.")
+    detail = ONLY_SERVES if facts.only_serves else ""
+    finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.", detail)
     if facts.is_unconfirmed:
         advice = (
             "To get the final model, keep this node running until the run's owner or another "

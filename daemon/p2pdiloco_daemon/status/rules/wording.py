@@ -1,6 +1,8 @@
-"""Fits the texts of errors into the sentences of a finding."""
+"""The wording that several rules share."""
 
 import re
+
+ONLY_SERVES = "This node no longer trains. It serves its model until the owner has the final one."
 
 
 def as_sentence(text: str) -> str:

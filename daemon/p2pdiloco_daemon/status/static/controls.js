@@ -1,7 +1,7 @@
 // Pause, resume, leave and the limits. The node checks every text; its answer is shown as text.
 
 import { announce } from "./hero.js";
-import { byId, bytes, setText } from "./text.js";
+import { byId, bytes, onlyServes, setText } from "./text.js";
 
 const ANSWER_MS = 30000;
 const LIMITS = {
@@ -49,7 +49,8 @@ export function startControls(connection) {
 
 export function drawControls(status) {
   const { control } = status;
-  byId("controls").hidden = !control || hasLeft || status.state === "finished";
+  const isDone = status.state === "finished" && !onlyServes(status);
+  byId("controls").hidden = !control || hasLeft || isDone;
   directory = status.directory || directory;
   setText("leave-directory", directory || "its directory");
   isCutOff = status.findings.some(({ cause }) => cause === "cut_off");

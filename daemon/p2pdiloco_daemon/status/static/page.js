@@ -13,7 +13,7 @@ import { drawResult } from "./result.js";
 import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
-  inviteNames, withInviteNames,
+  inviteNames, withInviteNames, onlyServes,
 } from "./text.js";
 
 // ---------------------------------------------------------------------------------------- words
@@ -66,6 +66,7 @@ function drawHeadline(status) {
   const hasSeveral = status.plan || status.members.filter((m) => m.is_synchronizer).length > 1;
   const role = hasSeveral ? "a synchronizer per fragment" : lead ? `synchronizer: ${lead}` : "no synchronizer";
   const note = status.state === "finished" ? "" : role;
+  byId("headline").hidden = onlyServes(status);
   drawCard(status, "headline", [{ label: "Learners here", text: count(learnersHere(status)), note }]);
 }
 
@@ -220,7 +221,7 @@ function drawRounds(status) {
       el("div", "", named(round.reason)),
       el("div", "soft", `from ${who} · by ${name(round.synchronizer)}${took} · term ${round.term}.${round.attempt}`));
   });
-  fill(byId("rounds"), rows.length ? rows : [el("li", "empty", "No round has closed yet.")]);
+  fill(byId("rounds"), rows.length ? rows : [el("li", "empty", "No round has closed since this node started.")]);
 }
 
 function drawPacing(status) {

@@ -87,6 +87,9 @@ export function clean(text, lengthMax = 60) {
 /** Our own words about tokens, for a run that counts something else. */
 export const inUnit = (text, { unit }) => text.replace(/\btoken/g, unit).replace(/\bToken/g, unit[0].toUpperCase() + unit.slice(1));
 
+/** Whether the node has a model but no learner, because it only serves that model to the owner. */
+export const onlyServes = ({ learner, fragments }) => learner?.state === "stopped" && fragments.length > 0;
+
 export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 
 /** By peer, the names that the owner has given to invites. Only the bootstrap peer knows them. */

@@ -1,7 +1,7 @@
 // The box in which a person tries the model: a chat if it has a template, else a continuation.
 // What the model writes enters as text nodes only.
 
-import { plural, byId, el, setText, whole } from "./text.js";
+import { plural, byId, el, onlyServes, setText, whole } from "./text.js";
 
 const ANSWER_TOKENS = 256;
 const TEMPERATURE = 0.7;
@@ -27,8 +27,10 @@ export const trial = {
     byId("trial-clear").addEventListener("click", () => this.clear());
   },
 
-  show({ rollouts, learning, run, overview }) {
-    byId("trial-card").hidden = Boolean(overview && !rollouts) || !run.task || ["vision", "script"].includes(run.task);
+  show(status) {
+    const { rollouts, learning, run, overview } = status;
+    const cannotGenerate = Boolean(overview && !rollouts) || onlyServes(status);
+    byId("trial-card").hidden = cannotGenerate || !run.task || ["vision", "script"].includes(run.task);
     this.isServing = rollouts?.state === "serving";
     setText("trial-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
     if (!rollouts) this.model = null;
