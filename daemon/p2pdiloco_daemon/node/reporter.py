@@ -324,12 +324,15 @@ class Reporter:
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state
         is_detached = learner.state is view.LearnerState.DETACHED
-        is_still = state.is_ending or is_detached or self._stands_still(learner)
+        is_resting = state.cannot_help and learner.state is view.LearnerState.TRAINING
+        is_still = state.is_ending or is_resting or is_detached or self._stands_still(learner)
         tokens_per_s = (not is_still and state.tokens_per_s) or None
         return view.snapshot(
             view.Learner,
             learner,
-            state=view.LearnerState.PAUSED if learner.paused or state.is_ending else learner.state,
+            state=view.LearnerState.PAUSED
+            if learner.paused or state.is_ending or is_resting
+            else learner.state,
             tokens_per_s=tokens_per_s,
             processed_tokens_per_s=self._processed(tokens_per_s),
             step_s=state.step_s or None,
@@ -359,6 +362,8 @@ class Reporter:
         decay = decay_at(state.learner.run_tokens, state.end_tokens) if decays else None
         update_s, gain = state.least_steps * state.step_s, self._gain.newest
         plan = view.Plan.of(state.plan, update_s, scales=state.config.autoscales, decay=decay)
+        if state.cannot_help:
+            plan = replace(plan, offers="nothing, because its uplink is too slow")
         return replace(plan, speed_up=gain.speed_up if gain else None)
 
     def _pacing(self) -> view.Pacing:
@@ -425,6 +430,7 @@ class Reporter:
         synchronizers = {
             self.node.strategy.synchronizer_of(register)[0] for register in state.registers
         }
+        trains = state.learner_alive and not (state.is_ending or state.cannot_help)
         me = view.Member(
             peer=state.me,
             name=state.config.name,
@@ -434,8 +440,7 @@ class Reporter:
                 max(0, r.newest_seen - r.version) for r in state.registers if r.chain
             ),
             step_s=state.step_s or None,
-            tokens_per_s=(state.learner_alive and not state.is_ending and state.tokens_per_s)
-            or None,
+            tokens_per_s=(trains and state.tokens_per_s) or None,
             last_heard_s=0.0,
             is_synchronizer=state.me in synchronizers,
             invite_name=self._invite_name_of(state.me),

@@ -22,6 +22,9 @@ from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
+from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.states import LearnerState
+from tests.daemon.node.test_status import report_of
 
 NEW = with_defaults(
     RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
@@ -118,6 +121,11 @@ def test_a_member_that_cannot_help_costs_nothing_and_gets_the_model(tmp_path: Pa
         num_steps = capped.learner.trainer.num_steps
         await swarm.train(30)
         assert capped.node.state.cannot_help and capped.learner.trainer.num_steps == num_steps
+        shown = report_of(capped).status()
+        assert shown.findings[0].cause is Cause.SLOW_UPLINK
+        assert shown.learner.state is LearnerState.PAUSED
+        assert shown.learner.tokens_per_s is None and shown.members[0].tokens_per_s is None
+        assert shown.plan.offers.startswith("nothing")
         assert all(period_s(records) < 1.05 * PERIOD_S for records in lineages(swarm))
         await finish(swarm)
 
