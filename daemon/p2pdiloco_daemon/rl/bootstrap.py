@@ -19,7 +19,7 @@ from p2pdiloco_daemon.rl.results import Results, fetch_results, with_results
 from p2pdiloco_daemon.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload, Curves
 

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.pressure import Serves
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import add_api
-from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.workload.member import MemberParts, Resources, Workload
 

@@ -1,7 +1,7 @@
 """The part of a node's status that comes from its workload."""
 
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.diagnosis import Facts
+from p2pdiloco_daemon.status.facts import Facts
 
 
 class WorkloadReport:
