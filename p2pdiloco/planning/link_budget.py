@@ -77,5 +77,8 @@ def merge_density(density: float, num_members: int) -> float:
 
 
 def mbit_s_of(bytes_per_s: float) -> str:
+    """Formats a rate with a unit. One that would round to 0.0 Mbit/s is given in kbit/s."""
     mbit_s = bytes_per_s * 8e-6
+    if mbit_s < 0.05:
+        return f"{mbit_s * 1000:.0f} kbit/s"
     return f"{mbit_s:,.{1 if mbit_s < 10 else 0}f} Mbit/s"
