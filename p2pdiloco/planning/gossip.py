@@ -38,8 +38,6 @@ SLOW_STEPS = 2
 """A learner needs this many of its own steps for a round; with fewer it finds no partner."""
 SLOW_PERIOD_STEPS_MAX = 12
 """A slow learner, or a false claim to be one, lengthens the period to at most this many steps."""
-BLOCKED_SHARE_MAX = 0.02
-"""The share of its time that a learner may wait in Mix2."""
 SCALED_MEMBERS_MAX = 16
 """More members do not raise the learning rates, since a node's noise is slow to reach them."""
 RETURNING_MAX = 4
@@ -62,6 +60,8 @@ class MixSizes:
     outer_bytes: int = 0
     outer_group: int = 1
     """The most members of a Mix2; 1 in a run without one."""
+    outer_wait_share: float
+    """The run's `sync.mix2_wait_share`. It is above 0 in a run that has a Mix2."""
 
     def num_partners(self, num_members: int) -> int:
         """Returns the number of partners in one Mix1. A node alone plans as if it had one."""
@@ -123,7 +123,7 @@ def plan_mixes(
     mix2_s, mix2_rounds = 0.0, 1
     if num_outer := min(num_members, sizes.outer_group) - 1:
         mix2_s = least.num_fragments * HANDSHAKE_S + num_outer * sizes.outer_bytes / uplink
-        while mix2_s > BLOCKED_SHARE_MAX * mix2_rounds * steps * pace_s:
+        while mix2_s > sizes.outer_wait_share * mix2_rounds * steps * pace_s:
             mix2_rounds *= 2
     if mix2_rounds > 1:
         reason += f"; learners wait for outer gradients in one round of {mix2_rounds}"

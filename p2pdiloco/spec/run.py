@@ -59,6 +59,9 @@ RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 1
 CRITICAL_BATCH_PROTOCOL_VERSION = 10
 """The protocol of a run that has a critical batch."""
 
+MIX2_WAIT_PROTOCOL_VERSION = 10
+"""The protocol of a run that has sync.mix2_wait_share."""
+
 DATA_KEYS_PROTOCOL_VERSION = 10
 """The protocol of a run that has data.chosen_column, data.class_names or data.header."""
 
@@ -164,6 +167,23 @@ class RunSpec(Section):
                 f"rl.answer_tokens_max must be smaller than data.sequence_length = "
                 f"{self.data.sequence_length}, which a whole trajectory may have, "
                 f"got {self.rl.answer_tokens_max}"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _mix2_is_planned(self) -> Self:
+        awaits_recipe = self.defaults not in (None, "0.2")
+        if awaits_recipe or not self.sync.tunes_mix2:
+            return self
+        if not self.sync.adaptive:
+            raise ValueError(
+                "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
+                "Mix2; remove the key"
+            )
+        if not self.steers_learners:
+            raise ValueError(
+                'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
+                "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
             )
         return self
 
@@ -311,9 +331,11 @@ class RunSpec(Section):
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the task, the rules, the batch, the start and the outer EMA need."""
+        """The protocol that the task, rules, batch, start, Mix2 and outer EMA need."""
         if self.inner.critical_batch_size:
             return CRITICAL_BATCH_PROTOCOL_VERSION
+        if self.sync.tunes_mix2:
+            return MIX2_WAIT_PROTOCOL_VERSION
         version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
         if (
             self.inner.batch_divisor > 1

@@ -11,6 +11,12 @@ from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
 WAIT_FOR_MAX = 64
 """A node counts the ready ones by their own heartbeats, which are rare in a larger swarm."""
 
+MIX2_WAIT_SHARE = 0.02
+"""The share of every run that was signed before the key `mix2_wait_share` existed."""
+
+MIX2_WAIT_SHARE_MIN = 0.001
+"""With a smaller share, thousands of rounds would pass without a Mix2, as they do with 0."""
+
 
 class SyncSpec(Section):
     """The timing and method of merges (Decoupled DiLoCo; the symbols are the paper's)."""
@@ -77,6 +83,10 @@ class SyncSpec(Section):
     mix2_tensors: Literal["all", "ends"] = "all"
     """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
     `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
+    mix2_wait_share: float = added(MIX2_WAIT_SHARE, ge=0, le=1)
+    """For GlobalM1LocalM2 and factored, with adaptive: the longest that a learner is planned to
+    wait for outer gradients (Mix2), as a share of the time that it trains. With a larger share more
+    rounds have a Mix2, so the nodes agree better and train less. With 0 no round has one."""
     mix_wire: CodecName = "int8"
     """For gossip and factored: the codec of parameters, or of their change since the last mix."""
     pacing: Literal[
@@ -96,6 +106,16 @@ class SyncSpec(Section):
     def gossips(self) -> bool:
         """Whether each node holds a state of its own, and there is no synchronizer."""
         return self.strategy in ("gossip", "factored")
+
+    @property
+    def names_mix2(self) -> bool:
+        """Whether the strategy or the topology is one in which learners wait for a Mix2."""
+        return self.strategy == "factored" or (self.gossips and self.mix == "GlobalM1LocalM2")
+
+    @property
+    def tunes_mix2(self) -> bool:
+        """Whether `mix2_wait_share` differs from the share that earlier releases assume."""
+        return self.mix2_wait_share != MIX2_WAIT_SHARE
 
     @property
     def is_sparse(self) -> bool:
@@ -118,6 +138,20 @@ class SyncSpec(Section):
         if self.strategy != "quorum" and self.pacing != "fixed":
             raise ValueError(
                 f"pacing must be fixed for {self.strategy}, got {self.pacing}; quorum can be paced"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _wait_share_fits(self) -> Self:
+        if 0 < self.mix2_wait_share < MIX2_WAIT_SHARE_MIN:
+            raise ValueError(
+                f"mix2_wait_share must be 0 or at least {MIX2_WAIT_SHARE_MIN}, "
+                f"got {self.mix2_wait_share:g}"
+            )
+        if self.tunes_mix2 and not self.names_mix2:
+            raise ValueError(
+                f"mix2_wait_share has no effect with the strategy {self.strategy}, which has no "
+                'Mix2; set strategy = "factored", or remove the key'
             )
         return self
 

@@ -16,6 +16,7 @@ SIZES = MixSizes(
     whole_bytes=10**5,
     difference_bytes=None,
     last_bytes=10**5,
+    outer_wait_share=0.0,
 )
 GOSSIP = GossipPlan(mix1=everybody, mix2=None, seed="test", by_quorum=False)
 SWARMS = {

@@ -81,6 +81,7 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
         last_bytes=expected_bytes(size, last_wire(spec)),
         outer_bytes=expected_bytes(outer_size, sync.wire, sync.density),
         outer_group=mix2.size if mix2 else 1,
+        outer_wait_share=sync.mix2_wait_share,
     )
 
 
@@ -97,6 +98,8 @@ def last_wire(spec: RunSpec) -> WireFormat:
 
 def blocking_mix(spec: RunSpec) -> Groups | None:
     """Returns the groups of Mix2, if the run has one."""
+    if not spec.sync.mix2_wait_share:
+        return None
     if spec.sync.strategy == "factored":
         return Groups(GLOBAL_MEMBERS_MAX)
     return Groups(spec.sync.mix_group) if spec.sync.mix == "GlobalM1LocalM2" else None
@@ -147,7 +150,8 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
     if not spec.sync.gossips:
         return COPIES_BYTES_PER_PARAMETER if mixes_below_quorum(spec) else 0
     partners = PARTNERS[spec.sync.mix]
-    swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if spec.sync.strategy == "factored" else 0)
+    invites_all = spec.sync.strategy == "factored" and blocking_mix(spec)
+    swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if invites_all else 0)
     remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
     error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and blocking_mix(spec) else 0
     last = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0

@@ -7,7 +7,6 @@ import pytest
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Measurements
 from p2pdiloco.planning.gossip import (
-    BLOCKED_SHARE_MAX,
     LINK_SHARE,
     SLOW_PERIOD_STEPS_MAX,
     MixPlan,
@@ -24,6 +23,7 @@ SPARSE = MixSizes(
     whole_bytes=SIZE,
     difference_bytes=None,
     last_bytes=SIZE,
+    outer_wait_share=0.02,
 )
 FACTORED = replace(SPARSE, outer_bytes=SIZE // 30, outer_group=16)
 
@@ -76,7 +76,17 @@ def test_a_false_claim_of_slow_steps_lengthens_the_period_within_a_bound() -> No
 
 @pytest.mark.parametrize("uplink", [1.0, 1e5, 1e7, 1e15])
 @pytest.mark.parametrize("step_s", [1e-9, 0.25, 10.0])
-def test_mix2_blocks_for_a_small_share_of_the_time(uplink: float, step_s: float) -> None:
-    made = plan(uplink, FACTORED, steps_s=(step_s,) * 4)
-    assert made.mix2_s <= BLOCKED_SHARE_MAX * made.mix2_rounds * made.period_s
+@pytest.mark.parametrize("share", [0.001, 0.02, 1.0])
+def test_mix2_blocks_for_at_most_its_share_of_the_time(
+    uplink: float, step_s: float, share: float
+) -> None:
+    made = plan(uplink, replace(FACTORED, outer_wait_share=share), steps_s=(step_s,) * 4)
+    assert made.mix2_s <= share * made.mix2_rounds * made.period_s
     assert made.mix2_rounds.bit_count() == 1
+
+
+def test_a_larger_share_gives_more_rounds_a_mix2_and_keeps_the_period() -> None:
+    shares = (0.02, 0.1, 0.3, 1.0)
+    plans = [plan(1e5, replace(FACTORED, outer_wait_share=share)) for share in shares]
+    assert [made.mix2_rounds for made in plans] == [64, 8, 4, 1]
+    assert len({made.period_s for made in plans}) == 1

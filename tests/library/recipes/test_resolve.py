@@ -118,6 +118,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     tunable -= {"inner.batch_divisor"} if kind.startswith(("rl", "script")) else set()
     tunable -= {"inner.dpo_beta"} if kind != "dpo" else set()
+    tunable -= {"sync.mix2_wait_share"} if kind != "factored" else set()
     assert tunable - tried <= of_the_kind | {"sync.num_fragments", "sync.gossip_below_quorum"}
 
 
@@ -127,6 +128,37 @@ def test_pacing_changes_no_other_setting(kind: str) -> None:
     assert resolved(paced) == resolved(KINDS[kind]) | KINDS["paced"]
     assert with_defaults(draft(paced)).autoscales == (kind != "script")
     assert not with_defaults(draft(paced, "0.4")).autoscales
+
+
+@pytest.mark.parametrize("kind", ["factored", "gossip"])
+def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(kind: str) -> None:
+    keys = KINDS[kind] | ({"sync.mix": "GlobalM1LocalM2"} if kind == "gossip" else {})
+    usual = with_defaults(draft(keys))
+    tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}))
+    assert b"mix2_wait_share" not in canonical_bytes(usual) and usual.rounds_protocol_version == 1
+    assert b"mix2_wait_share" in canonical_bytes(tuned) and tuned.rounds_protocol_version == 10
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ({"sync.mix2_wait_share": 30}, "mix2_wait_share: expected .* 1"),
+        ({"sync.mix2_wait_share": -0.1}, "mix2_wait_share: expected .* 0"),
+        ({"sync.mix2_wait_share": 1e-9}, "must be 0 or at least 0.001, got 1e-09"),
+        ({"sync.strategy": "quorum"}, "no effect with the strategy quorum"),
+        ({"sync.strategy": "gossip"}, "no effect with the strategy gossip"),
+        ({"sync.strategy": "diloco"}, "no effect with the strategy diloco"),
+        ({"sync.adaptive": False}, "needs sync.adaptive = true"),
+        (SCRIPT, "needs sync.adaptive = true"),
+        (
+            {"inner.autoscale": False, "inner.schedule": "constant", "inner.optimizer": "adamw"},
+            "needs inner.autoscale = true",
+        ),
+    ],
+)
+def test_a_wait_share_that_is_invalid_or_without_effect_is_refused(keys: Keys, cause: str) -> None:
+    with pytest.raises(UserError, match=cause):
+        resolved(KINDS["factored"] | {"sync.mix2_wait_share": 0.3} | keys)
 
 
 @pytest.mark.parametrize("kind", ["rl", "script", "script gossip"])

@@ -2,8 +2,16 @@
 
 import pytest
 
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco.strategies.gossip.settings import gossip_plan, mix_step, outer_parts, unmixed_scale
+from p2pdiloco.strategies.gossip.settings import (
+    blocking_mix,
+    gossip_plan,
+    mix_step,
+    mixing_bytes_per_parameter,
+    outer_parts,
+    unmixed_scale,
+)
 from p2pdiloco.strategies.gossip.topology import PAIRS, Groups, hypercube
 
 SHAPES = {
@@ -28,6 +36,14 @@ def spec_of(**sync: object) -> RunSpec:
 
 def test_a_run_with_synchronizers_has_no_plan() -> None:
     assert gossip_plan(spec_of(), "run") is None
+
+
+def test_a_wait_share_of_0_leaves_out_mix2_and_its_memory() -> None:
+    gossip = with_defaults(RunSpec(name="a", sync=SyncSpec(strategy="gossip")))
+    factored = gossip.sync.model_copy(update={"strategy": "factored", "mix2_wait_share": 0.0})
+    spec = gossip.model_copy(update={"sync": factored})
+    assert blocking_mix(spec) is None
+    assert mixing_bytes_per_parameter(spec) == mixing_bytes_per_parameter(gossip)
 
 
 @pytest.mark.parametrize(

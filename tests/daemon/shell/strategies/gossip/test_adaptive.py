@@ -12,6 +12,7 @@ from benchmarks.harness.drifting_trainer import (
     distance,
     drifting_swarm,
 )
+from benchmarks.harness.round_starts import RoundStarts
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
@@ -88,6 +89,36 @@ def test_factored_blocks_in_each_round_where_that_is_cheap(tmp_path: Path) -> No
         assert all("then 3 of 3" in round_.reason for round_ in rounds)
 
     swarm.play(scenario)
+
+
+def steps_and_disagreement(directory: Path, wait_share: float) -> tuple[int, float]:
+    """Returns a learner's steps in 40 s of pure noise, and the distance between the members' starts
+    of a round in the second half of that time."""
+    spec = with_defaults(RunSpec(name="new", sync=SyncSpec(strategy="factored")))
+    sync = dict(spec.sync) | {"mix2_wait_share": wait_share}
+    tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec()}
+    swarm = drifting_swarm(directory, sync, outer=spec.outer, **tables)
+    starts = RoundStarts()
+
+    async def scenario() -> int:
+        trainers = start(swarm, 0.2)
+        for trainer in trainers:
+            trainer.target = 0.0
+        await swarm.train(20)
+        for _ in range(100):
+            await swarm.train(0.2)
+            starts.look_at(swarm)
+        return trainers[0].num_steps
+
+    return swarm.play(scenario), starts.mean_distance
+
+
+def test_a_larger_wait_share_gives_more_waiting_and_less_disagreement(tmp_path: Path) -> None:
+    runs = [steps_and_disagreement(tmp_path / str(share), share) for share in (0.0, 0.3, 1.0)]
+    steps, distances = zip(*runs, strict=True)
+    assert steps[0] >= 40 / STEP_S - 1
+    assert steps[0] > steps[1] > steps[2]
+    assert distances[0] > distances[1] > distances[2]
 
 
 def test_a_slower_learner_finds_partners(tmp_path: Path) -> None:
