@@ -18,13 +18,17 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
-    """Chooses by model, adapter, task, rl and sync.strategy, and by no other key."""
+    """Chooses by model, adapter, task, rl, sync.strategy and sync.pacing, and by no other key."""
     recipe = recipe_of_0_5(draft)
     if draft.rl or draft.sync.strategy != "quorum":
         return recipe
     recipe |= {"sync.rules": "0.6"}
     adapts_text = draft.adapter and draft.traits.has_sequences
-    return recipe | text_adapter() if adapts_text else recipe
+    if adapts_text:
+        recipe |= text_adapter()
+    if draft.sync.pacing != "fixed":
+        recipe |= widest_window(recipe["sync.inner_steps"])
+    return recipe
 
 
 def recipe_of_0_5(draft: RunSpec) -> Recipe:
@@ -169,6 +173,11 @@ def text_adapter() -> Recipe:
         "inner.betas": (0.5, 0.99),
         "sync.error_decay": 0.97,
     }
+
+
+def widest_window(inner_steps: int) -> Recipe:
+    """A paced merge may come almost a period late, since a window must outlast a burst of load."""
+    return {"sync.slack_steps": inner_steps - 1}
 
 
 def gossiped_adapter() -> Recipe:

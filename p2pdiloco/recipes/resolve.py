@@ -91,6 +91,13 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
         settings["inner.batch_divisor"] = own["inner.batch_divisor"]
     if settings["inner.batch_divisor"] == 1:
         settings["inner.critical_batch_size"] = own["inner.critical_batch_size"]
+    settings = _with_fitting_period(settings, given)
+    if "sync.slack_steps" in recipe_for(draft).keys() - given.keys():
+        settings |= kinds.widest_window(settings["sync.inner_steps"])
+    return settings
+
+
+def _with_fitting_period(settings: Recipe, given: Recipe) -> Recipe:
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)

@@ -100,7 +100,8 @@ class SyncSpec(Section):
     slack_steps: int = Field(default=0, ge=0)
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
     between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
-    In adaptive rounds since the rules "0.5" it only lengthens a period, and grows with it."""
+    In adaptive rounds since the rules "0.5" it only lengthens a period, and grows with it.
+    With defaults from "0.6", a paced run that leaves it out gets inner_steps - 1."""
 
     @property
     def gossips(self) -> bool:
@@ -165,7 +166,8 @@ class SyncSpec(Section):
                 f"slack_steps must be smaller than inner_steps = {self.inner_steps}, "
                 f"got {self.slack_steps}"
             )
-        if (self.pacing == "fixed") != (self.slack_steps == 0):
+        has_wrong_slack = (self.pacing == "fixed") != (self.slack_steps == 0)
+        if has_wrong_slack and self.is_final(info, "slack_steps"):
             raise ValueError(
                 f"slack_steps must be {'0' if self.pacing == 'fixed' else 'above 0'} for pacing "
                 f"{self.pacing}, got {self.slack_steps}"

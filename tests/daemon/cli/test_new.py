@@ -102,6 +102,12 @@ def test_the_defaults_follow_a_kind_that_is_edited_into_the_file(
     assert with_defaults(parse_spec(edited, "run.toml")) == expected
 
 
+@pytest.mark.parametrize("form", [(), ("--all",)])
+def test_one_flag_writes_a_paced_run(tmp_path: Path, form: tuple[str, ...]) -> None:
+    sync = with_defaults(written(tmp_path, "--pacing", "calibrated", *form)).sync
+    assert (sync.pacing, sync.slack_steps) == ("calibrated", sync.inner_steps - 1)
+
+
 def test_check_names_the_key_for_which_a_file_gets_earlier_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -96,7 +96,7 @@ def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDa
 
 @pytest.mark.exhaustive
 def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_path: Path) -> None:
-    paced = ("--set", "sync.pacing=calibrated", "--set", "sync.slack_steps=3")
+    paced = ("--pacing", "calibrated")
     with ExitStack() as stack:
         owner = serving_with_a_friend(stack, tmp_path, *paced, "--pacing-target", "0.125")
         node_page = re.findall(r"node: the status page is at (\S+)/\n", owner.words())[0]

@@ -130,6 +130,21 @@ def test_pacing_changes_no_other_setting(kind: str) -> None:
     assert not with_defaults(draft(paced, "0.4")).autoscales
 
 
+@pytest.mark.parametrize("kind", ["text", "full", "lora", "vit", "script"])
+@pytest.mark.parametrize("period", [{}, {"sync.inner_steps": 2}, {"sync.num_fragments": 20}])
+def test_a_paced_run_gets_the_widest_window_of_its_period(kind: str, period: Keys) -> None:
+    plain = resolved(KINDS[kind] | period)
+    paced = {"sync.pacing": "calibrated"}
+    window = {"sync.slack_steps": plain["sync.inner_steps"] - 1}
+    assert resolved(KINDS[kind] | period | paced) == plain | paced | window
+
+
+@pytest.mark.parametrize("defaults", [None, "0.2", "0.3", "0.4", "0.5"])
+def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | None) -> None:
+    with pytest.raises(UserError, match="slack_steps must be above 0 for pacing calibrated"):
+        with_defaults(draft({"sync.pacing": "calibrated"}, defaults))
+
+
 @pytest.mark.parametrize("kind", ["factored", "gossip"])
 def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(kind: str) -> None:
     keys = KINDS[kind] | ({"sync.mix": "GlobalM1LocalM2"} if kind == "gossip" else {})

@@ -42,6 +42,10 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
     ),
     "seed": ("seed", int, "N", "seeds the first weights, the data's order, and the tasks of rl"),
     "sync.strategy": ("strategy", str.lower, "NAME", "quorum, diloco, gossip or factored"),
+    "sync.pacing": (
+        "pacing",
+        *(str.lower, "POLICY", "calibrated puts a merge off while it would delay served answers"),
+    ),
 }
 """For each key: its flags, their type, and the metavar and text of the help."""
 
