@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import permutations
+from statistics import fmean
 from unittest.mock import patch
 
 from pydantic import TypeAdapter
@@ -17,9 +18,9 @@ from benchmarks.links.recording import recording
 from benchmarks.pacing.loads import Schedule
 from p2pdiloco import node
 from p2pdiloco.pacing.pacer import Pacer, Served
-from p2pdiloco.pacing.policies import Calibrated, Fixed, Moment, Policy, Pressure, PressureGate
+from p2pdiloco.pacing.policies import Calibrated, Fixed, Moment, Policy, Pressure
 
-ARMS = ("random", "pressure gate", "calibrated")
+ARMS = ("fixed", "random", "calibrated")
 WARM_UP = "warm-up"
 SERVER = "server"
 BLOCKS_FILE = "blocks.json"
@@ -75,6 +76,17 @@ class MatchedRandom:
         return _delay(moment) >= self._drawn[merge], "the delay was drawn"
 
 
+@dataclass
+class MatchedFixed:
+    """Puts every merge off by the mean of the `delays` of another policy. That is the product's
+    `fixed` with a period so much longer that both merge equally often."""
+
+    delays: list[float]
+
+    def judge(self, moment: Moment) -> tuple[bool, str]:
+        return _delay(moment) >= fmean(self.delays or [0.0]), "the mean delay is over"
+
+
 def _delay(moment: Moment) -> float:
     return (moment.steps - moment.opens) / (moment.closes - moment.opens)
 
@@ -92,7 +104,10 @@ class InterleavedPacer(Pacer):
         super().__init__(Calibrated())
         self._blocks, self._elapsed_s, self._on_target = blocks, elapsed_s, on_target
         self._random = MatchedRandom(random.Random(f"delays {blocks[0].load.seed}"))
-        self._baselines = {"random": Pacer(self._random), "pressure gate": Pacer(PressureGate())}
+        self._baselines = {
+            "fixed": Pacer(MatchedFixed(self._random.delays)),
+            "random": Pacer(self._random),
+        }
         self._target_s: float | None = None
         self._allowed: set[tuple[int, int]] = set()
 

@@ -8,7 +8,16 @@ a core to itself and its children, and answers completions for a client on its m
 add noise in place of training. After a warm-up, which fixes the latency target, the serving node
 changes its policy from block to block. The blocks of a round have the same requests.
 
-It needs root and an otherwise idle core.
+The arms are `calibrated`, `fixed` and `random`. A delay makes merges rarer, so the last two take
+the mean of the delays of `calibrated`, or draw one of them, and thus merge about as often.
+
+The analysis is fixed beforehand. There are 48 rounds, and none is left out. A block's figure is its
+late or failed answers, as a percentage of a mean block's requests. If a baseline has merged more
+often than `calibrated`, its figures are scaled down by that ratio; they are never scaled up. The
+gain is shown if the 95 % Student's t interval of the differences within rounds lies above 0 for
+both baselines.
+
+It needs root and two otherwise idle cores for 2.4 hours, and replaces the stored result.
 """
 
 import argparse
@@ -17,7 +26,7 @@ import json
 import os
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -27,12 +36,12 @@ from typing import TypeAlias
 import aiohttp
 import psutil
 
-from benchmarks.harness.reporting import machine, read_json, write_json, write_report
+from benchmarks.harness.reporting import machine, read_json, table, write_json, write_report
 from benchmarks.lab import Rate, open_lab, why_not
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, BLOCKS, BLOCKS_FILE, SERVER, Block, blocks_of
-from benchmarks.pacing.comparison import comparison
+from benchmarks.pacing.comparison import Interval, t_interval
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT
 from p2pdiloco.spec import DEFAULTS, InnerSpec, ModelSpec, RunSpec, SyncSpec
@@ -40,6 +49,9 @@ from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 
 INTERLEAVED = replace(RECORDED, within="benchmarks.pacing.arms:interleaved")
+CALIBRATED = "calibrated"
+ROUNDS = 48
+"""They find a gain of 7 points with a power of about 80 %, at the spread of a pilot of 12."""
 STEP_S = 0.25
 PROMPT_TOKENS, ANSWER_TOKENS = (4, 32), (2, 16)
 ANSWER_TIMEOUT_S = 60.0
@@ -173,27 +185,51 @@ def summary(
 
 
 def report(stored: JsonObject) -> str:
-    """Compares the arms round by round. Late answers are a share of a mean block's requests."""
-    num_rounds = len(stored["blocks"]) // len(ARMS)
-    blocks = stored["blocks"][: num_rounds * len(ARMS)]
-    requests, seconds = (fmean(block[key] for block in blocks) for key in ("requests", "seconds"))
-    by_arm = {arm: [block for block in blocks if block["arm"] == arm] for arm in ARMS}
+    """Compares the stored arms round by round, as the module's docstring lays down."""
+    arms = sorted({block["arm"] for block in stored["blocks"]})
+    num_rounds = len(stored["blocks"]) // len(arms)
+    blocks = stored["blocks"][: num_rounds * len(arms)]
+    requests = fmean(block["requests"] for block in blocks)
+    seconds = fmean(block["seconds"] for block in blocks)
+    by_arm = {arm: [block for block in blocks if block["arm"] == arm] for arm in arms}
     late = {arm: [100 * b["late"] / requests for b in own] for arm, own in by_arm.items()}
-    merges = {arm: [b["merges"] for b in own] for arm, own in by_arm.items()}
-    return (
-        f"# Pacing a node's own completions under bursts, live\n\n{num_rounds} rounds of a block"
-        f" for each policy. A mean block has {seconds:.0f} s and {requests:.0f} requests, and"
-        f" merges are per block. An answer is late after {1e3 * stored['target_s']:.1f} ms a token,"
-        " the node's own target at the end of the warm-up. `random` draws its delays from those of"
-        " `calibrated`. In brackets: 95 % confidence, by a bootstrap over the rounds."
-        f" {stored['note']}".rstrip()
-        + f"\n\n{comparison(late, merges)}"
+    merges = {arm: sum(b["merges"] for b in own) for arm, own in by_arm.items()}
+    gains = {arm: _gain_over(arm, late, merges) for arm in arms if arm != CALIBRATED}
+    cells = {arm: "{:.1f} ({:.1f} to {:.1f})".format(*gain) for arm, gain in gains.items()}
+    rows = [(arm, merges[arm], f"{fmean(late[arm]):.1f}", cells.get(arm, "")) for arm in arms]
+    columns = ("policy", "merges", "late, %", "points that `calibrated` saves at equal merges")
+    introduction = (
+        f"{num_rounds} rounds of a block for each policy. A mean block has {seconds:.0f} s and"
+        f" {requests:.0f} requests. An answer is late after {1e3 * stored['target_s']:.1f} ms a"
+        " token, the node's own target at the end of the warm-up. In brackets is the 95 % interval"
+        f" of the paired differences, by Student's t. {stored['note']}"
     )
+    title = "# Pacing a node's own completions under bursts, live"
+    parts = (title, introduction.rstrip(), table(columns, rows), _verdict(gains, num_rounds))
+    return "\n\n".join(parts)
+
+
+def _gain_over(
+    baseline: str, late: Mapping[str, Sequence[float]], merges: Mapping[str, int]
+) -> Interval:
+    is_busier = merges[baseline] > merges[CALIBRATED]
+    scale = merges[CALIBRATED] / merges[baseline] if is_busier else 1.0
+    pairs = zip(late[baseline], late[CALIBRATED], strict=True)
+    return t_interval([scale * theirs - ours for theirs, ours in pairs])
+
+
+def _verdict(gains: Mapping[str, Interval], num_rounds: int) -> str:
+    if num_rounds != ROUNDS:
+        return f"A gain is not shown: the analysis is fixed for {ROUNDS} rounds."
+    unbeaten = [f"`{arm}`" for arm, (_, lowest, _) in gains.items() if lowest <= 0]
+    if unbeaten:
+        return f"A gain is not shown: `calibrated` does not clearly beat {' or '.join(unbeaten)}."
+    return "The gain is shown: both intervals lie above 0."
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = common_parser(__doc__, seconds=None)
-    parser.add_argument("--rounds", type=int, default=12, help="six have every order of the arms")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="six have every order of arms")
     parser.add_argument("--bursts", type=int, default=3, help="in a block")
     parser.add_argument("--warm-up", type=int, default=12, help="bursts that do not count")
     parser.add_argument("--seed", type=int, default=1000)
@@ -212,8 +248,8 @@ def main() -> None:
         draft = RunSpec(name="serving", defaults=DEFAULTS, model=model, inner=INNER, sync=SYNC)
         measure(noise_run(draft, ["security.by_invite=false", *options.set]), options, path)
     stored = read_json(path)
-    if len(stored.get("blocks", ())) < len(ARMS):
-        raise SystemExit(f"{path}.json has no whole round; run it with --rounds 12")
+    if len(stored.get("blocks", ())) < 2 * len(ARMS):
+        raise SystemExit(f"{path}.json has fewer than two rounds; run it with --rounds {ROUNDS}")
     write_report(path, report(stored))
 
 

@@ -5,12 +5,13 @@ from itertools import pairwise
 
 import pytest
 
+from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.pacing.arms import ARMS, Block, InterleavedPacer, blocks_of
-from benchmarks.pacing.comparison import share_of_oracle
+from benchmarks.pacing.comparison import share_of_oracle, t_interval
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
 from benchmarks.pacing.served_age import Answer, Look, age_s
-from benchmarks.pacing.serving import report, summary
+from benchmarks.pacing.serving import ROUNDS, report, summary
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Moment, Pressure
@@ -57,7 +58,7 @@ def test_the_arms_of_a_round_share_their_load_and_take_each_place_equally_often(
     assert all(6 <= after[0] - before[1] <= 18 for before, after in pairwise(bursts))
 
 
-def test_matched_random_repeats_the_delays_of_calibrated_whatever_the_load() -> None:
+def test_the_baselines_repeat_the_delays_of_calibrated_whatever_the_load() -> None:
     blocks, now = blocks_of(1, 1, 1, 1), 0.0
     pacer = InterleavedPacer(blocks, lambda: now, lambda _: None)
 
@@ -79,10 +80,12 @@ def test_matched_random_repeats_the_delays_of_calibrated_whatever_the_load() -> 
 
     assert merges_at(1, calm_from=11) == 11
     starts = {block.arm: block.start for block in blocks}
-    now = starts["pressure gate"]
-    assert merges_at(2, calm_from=14) == 14
+    now = starts["calibrated"]
+    assert merges_at(2, calm_from=15) == 15
+    now = starts["fixed"]
+    assert {merges_at(version, calm_from=version) for version in range(3, 20)} == {13}
     now = starts["random"]
-    assert {merges_at(version, calm_from=version) for version in range(3, 20)} == {11}
+    assert {merges_at(version, calm_from=version - 17) for version in range(20, 37)} == {11, 15}
 
 
 def test_the_target_stays_as_it_is_when_the_warm_up_ends() -> None:
@@ -100,7 +103,41 @@ def test_a_live_report_counts_failures_as_late_and_leaves_out_an_unfinished_roun
     answers = {arm: [0.1, 0.1, 0.3, 0.1 if arm == "calibrated" else None] for arm in ARMS}
     one_round = [summary(Block(arm, 10.0, load), answers[arm], 0.2, [5.0, 15.0]) for arm in ARMS]
     told = report({"note": "", "target_s": 0.2, "blocks": 5 * one_round + one_round[:1]})
-    assert "| calibrated | 1.0 | 25.00 | 25.00 (25.00 to 25.00) |" in told
+    assert "| calibrated | 5 | 25.0 |  |" in told
+    assert "| fixed | 5 | 50.0 | 25.0 (25.0 to 25.0) |" in told
+    assert "not shown" in told
+
+
+@pytest.mark.parametrize(("num", "critical"), [(2, 12.706), (12, 2.201), (48, 2.012)])
+def test_the_interval_has_the_width_of_students_table(num: int, critical: float) -> None:
+    margin = critical / (num - 1) ** 0.5
+    expected = (5, 5 - margin, 5 + margin)
+    assert t_interval([4.0, 6.0] * (num // 2)) == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("merges", "row", "verdict"),
+    [
+        (2, "30.0 | 10.0 (10.0 to 10.0)", "The gain is shown"),
+        (8, "30.0 | -5.0 (-5.0 to -5.0)", "does not clearly beat `fixed`."),
+    ],
+)
+def test_a_baseline_is_excused_for_more_merges_and_not_charged_for_fewer(
+    merges: int, row: str, verdict: str
+) -> None:
+    usual = {"seconds": 60, "requests": 100, "late": 30, "merges": 4}
+    one_round = [
+        usual | {"arm": "fixed", "merges": merges},
+        usual | {"arm": "random"},
+        usual | {"arm": "calibrated", "late": 20},
+    ]
+    told = report({"note": "", "target_s": 0.2, "blocks": ROUNDS * one_round})
+    assert f"| fixed | {ROUNDS * merges} | {row} |" in told and verdict in told
+
+
+def test_the_stored_report_follows_from_the_stored_blocks() -> None:
+    path = RESULTS / "pacing" / "serving"
+    assert path.with_suffix(".md").read_text() == report(read_json(path)) + "\n"
 
 
 def test_an_answer_is_as_old_as_the_oldest_merge_that_it_lacks() -> None:
