@@ -1,0 +1,115 @@
+"""The tables and the plot of `benchmarks.convergence.trade_off`, from what it has stored."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any, TypeAlias
+
+from benchmarks.convergence.worth_cells import TUNING_SEED
+from benchmarks.harness.plot_style import STYLE
+from benchmarks.harness.reporting import read_json, table
+
+DILOCO = "DiLoCo"
+
+Runs: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The figures of one arm's runs, by seed."""
+
+_COLUMNS = ("arm", "seeds", "utilization", "disagreement", "loss", "above DiLoCo, by seed")
+_PANELS = {"disagreement": "distance between members", "loss": "held-out loss at equal time"}
+_COLOURS = ("#2f81f7", "#db6d28")
+
+
+def name_of(arm: str, failing_percent: int) -> str:
+    """Returns the name under which the runs of an arm are stored."""
+    return f"{arm}, {failing_percent}% failing"
+
+
+def write_report(output: Path, arms: Sequence[str], failing_percent: Sequence[int]) -> None:
+    stored = read_json(output)
+    output.with_suffix(".md").write_text(report(stored, arms, failing_percent) + "\n")
+    _draw(stored, arms, failing_percent, output.with_suffix(".svg"))
+
+
+def report(stored: Mapping[str, Runs], arms: Sequence[str], failing_percent: Sequence[int]) -> str:
+    parts = [
+        "# Waiting for Mix2, against DiLoCo",
+        "Made by `python -m benchmarks.convergence.trade_off`, whose docstring has the method.",
+        "Times and links are simulated. A percentage is `factored` with that `mix2_wait_share`.",
+    ]
+    for percent in failing_percent:
+        columns = (*_COLUMNS, "above its loss without failures, by seed") if percent else _COLUMNS
+        rows = [_row(stored, arm, percent)[: len(columns)] for arm in arms]
+        parts.append(f"## With {percent} % of the payloads lost")
+        parts.append(table(columns, rows))
+    reported = {name_of(arm, percent) for arm in arms for percent in failing_percent}
+    trials = {name: runs[str(TUNING_SEED)] for name, runs in stored.items() if name not in reported}
+    rows = [
+        [name, f"{run['utilization']:.0%}", f"{run['loss']:.3f}"] for name, run in trials.items()
+    ]
+    parts.append(f"## The tuning of DiLoCo on seed {TUNING_SEED}")
+    parts.append(table(("settings", "utilization", "loss"), rows) if rows else "It has not begun.")
+    return "\n\n".join(parts)
+
+
+def _row(stored: Mapping[str, Runs], arm: str, percent: int) -> list[str]:
+    runs = stored.get(name_of(arm, percent))
+    if not runs:
+        return [arm, "not measured", *5 * [""]]
+    return [
+        arm,
+        ", ".join(sorted(runs)),
+        f"{_mean(runs, 'utilization'):.1%}",
+        f"{_mean(runs, 'disagreement'):.2f}",
+        f"{_mean(runs, 'loss'):.3f}",
+        _excess(runs, stored.get(name_of(DILOCO, percent), {})),
+        _excess(runs, stored.get(name_of(arm, 0), {})),
+    ]
+
+
+def _mean(runs: Runs, figure: str) -> float:
+    return fmean(run[figure] for run in runs.values())
+
+
+def _excess(runs: Runs, others: Runs) -> str:
+    """Lists by how much the loss is above that of the others, for the seeds that both have."""
+    seeds = sorted(runs.keys() & others.keys())
+    return ", ".join(f"{runs[seed]['loss'] - others[seed]['loss']:+.3f}" for seed in seeds)
+
+
+def _draw(
+    stored: Mapping[str, Runs], arms: Sequence[str], failing_percent: Sequence[int], path: Path
+) -> None:
+    """Draws disagreement and loss against utilization. A line joins the shares of `factored`."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    with rc_context(STYLE):
+        figure = Figure(figsize=(8.4, 3.9), layout="constrained")
+        for panel, (key, label) in zip(figure.subplots(1, 2), _PANELS.items(), strict=True):
+            for percent, colour in zip(failing_percent, _COLOURS, strict=True):
+                points = _points(stored, arms, percent, key)
+                for arm, point in points.items():
+                    panel.annotate(arm, point, xytext=(4, 5), textcoords="offset points", size=9)
+                if DILOCO in points:
+                    panel.plot(*points.pop(DILOCO), "s", color=colour)
+                if points:
+                    line = zip(*points.values(), strict=True)
+                    panel.plot(*line, "o-", color=colour, label=f"{percent} % of payloads lost")
+            panel.set(xlabel="utilization, %", ylabel=label)
+            panel.margins(0.12)
+            panel.grid(alpha=0.2)
+        if figure.axes[0].get_legend_handles_labels()[0]:
+            figure.axes[0].legend(frameon=False)
+        figure.savefig(path, transparent=True, metadata={"Date": None})
+
+
+def _points(
+    stored: Mapping[str, Runs], arms: Sequence[str], percent: int, key: str
+) -> dict[str, tuple[float, float]]:
+    """Returns the utilization in percent and the figure `key` of each arm that is measured."""
+    found = {arm: stored.get(name_of(arm, percent)) for arm in arms}
+    return {
+        arm: (100 * _mean(runs, "utilization"), _mean(runs, key))
+        for arm, runs in found.items()
+        if runs
+    }
