@@ -34,7 +34,10 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     settings = _resolved(draft)
     if started:
         of_run = settings | settings_of(started)
-        settings |= {key: of_run[key] for key in recipe_for(draft).keys() - given_in(draft).keys()}
+        left_out = recipe_for(draft).keys() - given_in(draft).keys()
+        if started.sync.pacing == "fixed":  # It has no window for a draft that is now paced.
+            left_out.discard("sync.slack_steps")
+        settings |= {key: of_run[key] for key in left_out}
     try:
         return RunSpec.model_validate(dict(_with(draft, settings)) | {"defaults": None})
     except ValidationError as error:

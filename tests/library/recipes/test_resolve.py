@@ -139,6 +139,11 @@ def test_a_paced_run_gets_the_widest_window_of_its_period(kind: str, period: Key
     assert resolved(KINDS[kind] | period | paced) == plain | paced | window
 
 
+def test_a_file_that_is_paced_after_its_run_has_started_still_resolves() -> None:
+    paced = draft({"sync.pacing": "calibrated"})
+    assert with_defaults(paced, with_defaults(draft({}))) == with_defaults(paced)
+
+
 @pytest.mark.parametrize("defaults", [None, "0.2", "0.3", "0.4", "0.5"])
 def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | None) -> None:
     with pytest.raises(UserError, match="slack_steps must be above 0 for pacing calibrated"):
