@@ -91,17 +91,17 @@ def test_factored_blocks_in_each_round_where_that_is_cheap(tmp_path: Path) -> No
     swarm.play(scenario)
 
 
-def steps_and_disagreement(directory: Path, wait_share: float) -> tuple[int, float]:
+def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> tuple[int, float]:
     """Returns a learner's steps in 40 s of pure noise, and the distance between the members' starts
     of a round in the second half of that time."""
     spec = with_defaults(RunSpec(name="new", sync=SyncSpec(strategy="factored")))
-    sync = dict(spec.sync) | {"mix2_wait_share": wait_share}
+    sync = dict(spec.sync) | keys | {"mix2_wait_share": wait_share}
     tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec()}
     swarm = drifting_swarm(directory, sync, outer=spec.outer, **tables)
     starts = RoundStarts()
 
     async def scenario() -> int:
-        trainers = start(swarm, 0.2)
+        trainers = start(swarm, 0.5)
         for trainer in trainers:
             trainer.target = 0.0
         await swarm.train(20)
@@ -119,6 +119,14 @@ def test_a_larger_wait_share_gives_more_waiting_and_less_disagreement(tmp_path: 
     assert steps[0] >= 40 / STEP_S - 1
     assert steps[0] > steps[1] > steps[2]
     assert distances[0] > distances[1] > distances[2]
+
+
+def test_a_dense_mix2_in_pairs_lowers_the_disagreement_by_a_tenth(tmp_path: Path) -> None:
+    keys = {"strategy": "gossip", "mix": "GlobalM1LocalM2", "wire": "int8"}
+    free_steps, free_distance = steps_and_disagreement(tmp_path / "free", 0.0, **keys)
+    steps, distance = steps_and_disagreement(tmp_path / "waiting", 0.5, **keys)
+    assert 0.5 * free_steps < steps < free_steps
+    assert distance < 0.9 * free_distance
 
 
 def test_a_slower_learner_finds_partners(tmp_path: Path) -> None:
