@@ -86,7 +86,7 @@ class SyncSpec(Section):
     mix2_wait_share: float = added(MIX2_WAIT_SHARE, ge=0, le=1)
     """For GlobalM1LocalM2 and factored, with adaptive: the longest that a learner is planned to
     wait for outer gradients (Mix2), as a share of the time that it trains. With a larger share more
-    rounds have a Mix2, so the nodes agree better and train less. With 0 no round has one."""
+    rounds have a Mix2, which trades steps for agreement. With 0 no round has one."""
     mix_wire: CodecName = "int8"
     """For gossip and factored: the codec of parameters, or of their change since the last mix."""
     pacing: Literal[
