@@ -39,11 +39,13 @@ from benchmarks.convergence.trade_off_report import DILOCO, name_of, write_repor
 from benchmarks.convergence.trade_off_runs import Conditions, spec_of, train
 from benchmarks.convergence.worth_cells import CELLS, TUNING_SEED
 from benchmarks.harness.reporting import RESULTS, commit, read_json, write_json
-from benchmarks.worth import GC_THRESHOLD, SEEDS
 
 Keys = dict[str, Any]
 """Keys of the spec, such as "sync.wire", with their values."""
 
+SEEDS = (1, 2, 3)
+GC_THRESHOLD = 50_000
+"""Nodes allocate much, and each full collection would go through all objects of torch."""
 CONDITIONS = Conditions(seconds=60, uplink_mbit_s=CELLS["factored"].uplink_mbit_s)
 FAILING_PERCENT = (0, 30)
 FACTORED: dict[str, Keys] = {
