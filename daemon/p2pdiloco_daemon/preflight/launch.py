@@ -6,12 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 from types import NoneType
 
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
 from rich.console import Console
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.report import Checked, GgufFacts
 from p2pdiloco_daemon.system.gguf_converter import START_S
@@ -65,6 +66,12 @@ class SurveyRequest(BaseModel):
     base: Path
     fixed: list[str] = []
     """The keys that the owner has chosen."""
+
+    @field_validator("draft", mode="before")
+    @classmethod
+    def _without_recipe(cls, draft: object) -> RunSpec:
+        """The keys that are left out need not fit the others yet, since a recipe replaces them."""
+        return RunSpec.model_validate(draft, strict=False, context=AWAITS_RECIPE)
 
 
 class Survey(BaseModel):
