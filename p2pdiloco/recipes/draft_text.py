@@ -39,7 +39,7 @@ _HINTS = {
     "inner.muon_learning_rate": "Muon's peak, for the hidden matrices",
     "inner.learning_rate": "AdamW's peak",
     "inner.batch_size": "per update, for one machine alone",
-    "sync.strategy": 'or "gossip", which needs no synchronizer',
+    "sync.strategy": '"quorum", or "gossip", which needs no synchronizer',
     "rl.code": "the rewards; every member must agree to run it",
     "rl.num_groups": "prompts per step",
     "rl.group_size": "answers per prompt",

@@ -100,7 +100,7 @@ def isolated(facts: Facts) -> Finding | None:
         return None
     locally = f": training locally, {facts.activity_alone}, and looking for the others"
     why, remedy = _why_out_of_reach(facts)
-    outlook = "Merging resumes as soon as another node answers."
+    outlook = "The node merges with the others again as soon as one of them answers."
     if facts.stops_in_s:
         minutes = plural(math.ceil(facts.stops_in_s / 60), "minute")
         outlook = f"Unless a peer answers, training stops in {minutes}. {_TRAIN_ALONE}"
