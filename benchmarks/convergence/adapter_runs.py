@@ -44,6 +44,7 @@ from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.prospects import estimate_for
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
@@ -181,13 +182,17 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
     layout = GenesisSpec(num_parameters=len(tensors), tensors=tensors, state_digests=digests)
     weighed = layout.model_copy(update={"num_parameters": REAL_VALUES})
     spec = draft.with_genesis(layout).model_copy(update={"genesis": weighed})
-    names, step_s = [f"m{i}" for i in range(len(cell.speeds))], STEP_S * cell.slowness
+    names = [f"m{i}" for i in range(len(cell.speeds))]
     mbit_s = [_announced_mbit_s(cell, spec, names, name) for name in names]
+    work_s = STEP_S * cell.slowness
+    overhead_s = cell.overhead * work_s
+    pace = pace_of(spec, work_s + overhead_s, overhead_s, BATCH_SIZE * LENGTH, len(names))
+    run_s = cell.steps * pace.step_s
 
     @cache
     def of(speeds: tuple[float, ...]) -> float:
-        estimate = estimate_for(spec, [step_s / s for s in speeds], mbit_s, cell.steps * step_s)
-        return estimate.speed_up or 0.0
+        steps_s = [pace.step_s / speed for speed in speeds]
+        return estimate_for(spec, steps_s, mbit_s, run_s, pace.least_steps).speed_up or 0.0
 
     return statistics.mean(of(cell.speeds_at((n + 0.5) / 100)) for n in range(100))
 
