@@ -203,7 +203,8 @@ class Placement:
             if trajectory.worker == worker:
                 yield from self._requeue(trajectory, reason, now)
             if trajectory.home == worker:
-                trajectory.home, trajectory.computed = None, 0
+                self._set_home(trajectory, None)
+                trajectory.computed = 0
 
     def _load_reported(self, event: LoadReported, now: float) -> Iterator[Action]:
         replica = self._replicas.get(event.worker)
@@ -314,7 +315,7 @@ class Placement:
             trajectory.stage, trajectory.since = TrajectoryStage.WAITING, now
             self._new_waiting.add(trajectory.id)
             if worker in self._replicas:
-                trajectory.home = worker
+                self._set_home(trajectory, worker)
                 self._replicas[worker].holds(self._need(trajectory))
             yield from self._beyond_limits(trajectory, now)
             return
@@ -329,7 +330,8 @@ class Placement:
             if worker in self._replicas:
                 need = self._need(trajectory)
                 self._replicas[worker].adopt(need, now, generating=generating)
-        trajectory.worker = trajectory.home = worker
+        trajectory.worker = worker
+        self._set_home(trajectory, worker)
         trajectory.since = now
         trajectory.stage = TrajectoryStage.GENERATING if generating else TrajectoryStage.ACTING
         trajectory.computed = 0 if generating else trajectory.num_tokens
@@ -366,7 +368,8 @@ class Placement:
         trajectory.num_tokens = trajectory.prompt_tokens
         trajectory.stage, trajectory.since = TrajectoryStage.WAITING, now
         self._new_waiting.add(trajectory.id)
-        trajectory.home, trajectory.computed = None, 0
+        self._set_home(trajectory, None)
+        trajectory.computed = 0
         if trajectory.tries >= TRIES_MAX:
             reason = f"turn {trajectory.turn} failed {trajectory.tries} times: {reason}"
             yield from self._give_up(trajectory, reason, now)
@@ -386,8 +389,16 @@ class Placement:
             self._new_replicas.add(replica.name)
         trajectory.worker = trajectory.deadline = None
 
+    def _set_home(self, trajectory: Trajectory, worker: PeerId | None) -> None:
+        """Records the worker that has the trajectory's history, and evicts it from the last."""
+        for replica in self._replicas.values():
+            if replica.name != worker:
+                replica.residents.discard(trajectory.id)
+        trajectory.home = worker
+
     def _forget(self, trajectory: Trajectory) -> None:
         for replica in self._replicas.values():
+            replica.residents.discard(trajectory.id)
             replica.memory.forget(trajectory.id)
 
     def _place_waiting(self, now: float) -> Iterator[Action]:
@@ -455,7 +466,8 @@ class Placement:
         expected_s = max(replica.turn_s(need, now), replica.cycle_s)
         replica.place(need, computed, now)
         trajectory.stage, trajectory.since = TrajectoryStage.GENERATING, now
-        trajectory.worker = trajectory.home = replica.name
+        trajectory.worker = replica.name
+        self._set_home(trajectory, replica.name)
         if replica.name not in self._installing:
             yield self._send(trajectory, replica, expected_s, now)
 

@@ -93,6 +93,8 @@ class Replica:
         self.window = ConcurrencyLimit(float(load.num_rows))
         self.memory = PrefixMemory()
         self.num_generating = 0
+        self.residents: set[int] = set()
+        """The trajectories whose latest turn was here, and whose next one will probably be."""
         self._active: dict[int, _Active] = {}
         self._own_tokens = self._later_tokens = 0.0
         self._groups: Counter[int] = Counter()
@@ -133,14 +135,23 @@ class Replica:
             more += self._later_tokens + need.later_tokens
         return not self._active or self.use + more / self.load.cache_tokens <= 1.0
 
+    def num_residents_beside(self, need: Need) -> int:
+        """Returns the number of residents other than the turn's own trajectory."""
+        return len(self.residents) - (need.trajectory in self.residents)
+
     def hit(self, need: Need) -> float:
         """Share of the prompt that is cached here."""
         return self.memory.num_cached(need) / need.num_tokens
 
     def completion_s(self, need: Need, ahead: float, now: float, *, is_home: bool = False) -> float:
         """Seconds until the trajectory would end, were it not for its environment, if `ahead`
-        others wait for a place here."""
-        turn_s = self.rtt_s + need.new_tokens * self.token_s(self.num_generating + 1)
+        others wait for a place here.
+
+        The batch counts all residents. Those that are between two turns will soon be back, and a
+        replica whose turns have just ended together would otherwise look idle.
+        """
+        batch = min(self.num_residents_beside(need) + 1, self.load.num_rows)
+        turn_s = self.rtt_s + need.new_tokens * self.token_s(batch)
         has_room = self.num_free > 0 and self.fits(need, is_home=is_home)
         wait_s = 0.0 if has_room else self._wait_s(need, ahead)
         return wait_s + self._prefill_s(need, now) + need.turns_left * turn_s
@@ -168,6 +179,7 @@ class Replica:
     def holds(self, need: Need) -> None:
         """Records a history that the worker reports as held."""
         self.memory.keep(need, self.load.cache_tokens)
+        self.residents.add(need.trajectory)
 
     def finished(self, need: Need, num_reused: int, num_wanted: int) -> None:
         """Records a generated turn. `need` includes the answer; `num_wanted` caps the window."""
@@ -215,6 +227,7 @@ class Replica:
         self._later_tokens += need.later_tokens
         self.num_generating += active.generating
         self._active[need.trajectory] = active
+        self.residents.add(need.trajectory)
 
     def _wait_s(self, need: Need, ahead: float) -> float:
         """Estimates the wait for a slot, which is freed when a trajectory ends."""

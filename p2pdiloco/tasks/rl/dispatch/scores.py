@@ -32,6 +32,10 @@ MOVE_GAIN = 0.7
 """A trajectory moves if that is expected to leave it less than this share of its time: estimates
 are rough, and a move makes one history be computed twice."""
 
+CROWDING_GAIN = 0.85
+"""A trajectory begins on a more crowded replica only if it is expected to need less than this
+share of its time there. Equal machines report speeds that differ by nearly as much."""
+
 REFUSALS_MAX = 8
 """A replica is found unsuitable for at most this many new turns, and as many resumed ones, per
 pass over the pairs. This bounds the cost of a decision."""
@@ -112,15 +116,25 @@ class Swarm:
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
         """Whether the replica suits: a trajectory leaves home only if it gains clearly."""
-        here_s = self._completion_s(candidate, replica)
-        others = [other for other in self.replicas if other is not replica]
-        best_s = min((self._completion_s(candidate, other) for other in others), default=here_s)
-        if candidate.home == replica.name:
-            return best_s >= MOVE_GAIN * here_s
-        homes = [other for other in others if other.name == candidate.home]
-        if homes:
-            return here_s < MOVE_GAIN * self._completion_s(candidate, homes[0])
-        return here_s <= best_s
+        home = next((each for each in self.replicas if each.name == candidate.home), None)
+        if home is None:
+            return self._is_best_start(candidate, replica)
+        home_s = self._completion_s(candidate, home)
+        if replica is not home:
+            return self._completion_s(candidate, replica) < MOVE_GAIN * home_s
+        best_s = min(self._completion_s(candidate, each) for each in self.replicas)
+        return best_s >= MOVE_GAIN * home_s
+
+    def _is_best_start(self, candidate: Candidate, replica: Replica) -> bool:
+        """Whether a trajectory without a home should begin on this replica. One of the least
+        crowded replicas is best, unless another is clearly faster."""
+        fewest = min(len(each.residents) for each in self.replicas)
+
+        def penalized_s(place: Replica) -> float:
+            completion_s = self._completion_s(candidate, place)
+            return completion_s if len(place.residents) == fewest else completion_s / CROWDING_GAIN
+
+        return penalized_s(replica) <= min(map(penalized_s, self.replicas))
 
     def _completion_s(self, candidate: Candidate, replica: Replica) -> float:
         ahead, is_home = self.num_waiting / len(self.replicas), candidate.home == replica.name

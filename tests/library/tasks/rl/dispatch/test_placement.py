@@ -1,5 +1,8 @@
 """The dispatcher of a step: what it does at each event."""
 
+from collections import Counter
+from dataclasses import replace
+
 import pytest
 from placement_builders import (
     ALICE,
@@ -144,6 +147,40 @@ def test_a_trajectory_moves_to_where_it_ends_clearly_sooner_between_two_turns() 
     assert after(placement, report(BOB, load(speed=100.0))) == []
     assert after(placement, finished(ALICE, 0)) == []
     assert after(placement, ready(0, 1)) == [Place(BOB, turn(0, 1))]
+
+
+def on_two_cpus(speed_of_bob: float) -> tuple[Placement, dict[int, PeerId]]:
+    """Begins four trajectories on two workers whose passes slow down with the batch."""
+    pass_s = ((1, 0.13), (2, 0.2), (4, 0.24))
+    alice = replace(load(), token_s=pass_s)
+    bob = replace(load(), token_s=tuple((batch, s / speed_of_bob) for batch, s in pass_s))
+    placement = Placement(step(1, 4), Rules(), 0.0, ask=[ALICE, BOB])
+    return placement, places(after(placement, report(ALICE, alice), report(BOB, bob), now=0.0))
+
+
+@pytest.mark.parametrize(
+    ("speed", "num_at_bob"), [(0.4, 0), (0.85, 2), (1.0, 2), (1.2, 2), (1.5, 3), (2.5, 4)]
+)
+def test_workers_get_equal_shares_unless_one_is_clearly_faster(
+    speed: float, num_at_bob: int
+) -> None:
+    _, workers = on_two_cpus(speed)
+    assert Counter(workers.values())[BOB] == num_at_bob
+
+
+def test_a_worker_whose_turns_have_just_ended_together_does_not_look_idle() -> None:
+    placement, workers = on_two_cpus(1.0)
+    after(placement, *(finished(worker, index) for index, worker in workers.items()), now=20.0)
+    by_worker = sorted(workers, key=workers.__getitem__)
+    assert places(after(placement, *(ready(index, 1) for index in by_worker), now=20.0)) == workers
+
+
+def test_a_worker_whose_trajectories_have_ended_takes_one_of_the_others() -> None:
+    placement, workers = on_two_cpus(1.0)
+    after(placement, *(finished(worker, index) for index, worker in workers.items()), now=20.0)
+    events = [ended(i, 0) if worker == BOB else ready(i, 1) for i, worker in workers.items()]
+    events.sort(key=lambda event: isinstance(event, TurnReady))
+    assert sorted(places(after(placement, *events, now=20.0)).values()) == [ALICE, BOB]
 
 
 def test_a_turn_that_waits_at_a_full_home_is_taken_by_another() -> None:
