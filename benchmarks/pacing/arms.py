@@ -42,12 +42,16 @@ class Block:
 BLOCKS = TypeAdapter(list[Block])
 
 
-def blocks_of(seed: int, num_rounds: int, num_bursts: int, warm_up_bursts: int) -> list[Block]:
-    """Returns the warm-up, and then a block for each arm in each round."""
+def blocks_of(
+    seed: int, num_rounds: int, num_bursts: int, warm_up_bursts: int, num_done: int = 0
+) -> list[Block]:
+    """Returns the warm-up, and then a block for each arm in each round after `num_done`."""
     rng = random.Random(f"blocks {seed}")
     blocks = [Block(WARM_UP, 0.0, Schedule.of_bursts(rng.getrandbits(32), warm_up_bursts))]
-    for _, order in zip(range(num_rounds), _orders(rng), strict=False):
+    for index, order in zip(range(num_rounds), _orders(rng), strict=False):
         load = Schedule.of_bursts(rng.getrandbits(32), num_bursts)
+        if index < num_done:
+            continue
         for arm in order:
             blocks.append(Block(arm, blocks[-1].end, load))
     return blocks

@@ -2,6 +2,7 @@
 
     python -m benchmarks.pacing.serving              measures, and stores each round as it ends
     python -m benchmarks.pacing.serving --rounds 0   only reports
+    python -m benchmarks.pacing.serving --resume     keeps the stored rounds, and measures the rest
 
 Two real daemons of a new run merge a model of 10.7 M parameters over shaped links. One of them has
 a core to itself and its children, and answers completions for a client on its machine. The learners
@@ -17,7 +18,8 @@ often than `calibrated`, its figures are scaled down by that ratio; they are nev
 gain is shown if the 95 % Student's t interval of the differences within rounds lies above 0 for
 both baselines.
 
-It needs root and two otherwise idle cores for 2.4 hours, and replaces the stored result.
+It needs root and two otherwise idle cores for 2.4 hours, and replaces the stored result. A resumed
+run has a new warm-up and so a target of its own, which the three arms of a round always share.
 """
 
 import argparse
@@ -36,7 +38,7 @@ from typing import TypeAlias
 import aiohttp
 import psutil
 
-from benchmarks.harness.reporting import machine, read_json, table, write_json, write_report
+from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write_json, write_report
 from benchmarks.lab import Rate, open_lab, why_not
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm, run_swarm
@@ -118,8 +120,13 @@ async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -
 
 
 def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
-    blocks = blocks_of(options.seed, options.rounds, options.bursts, options.warm_up)
-    stored: JsonObject = {"note": options.note, "blocks": []}
+    earlier = read_json(path).get("blocks", []) if options.resume else []
+    num_done = len(earlier) // len(ARMS)
+    if num_done >= options.rounds:
+        return
+    blocks = blocks_of(options.seed, options.rounds, options.bursts, options.warm_up, num_done)
+    stored: JsonObject = {"note": options.note, "blocks": earlier[: num_done * len(ARMS)]}
+    part = f"from round {num_done + 1}" if num_done else WHOLE
 
     async def script(swarm: Swarm) -> JsonObject:
         def on_block(block: Block, answers: Answers) -> None:
@@ -131,7 +138,7 @@ def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
                 stored["target_s"] = target_s = server.probe.events("target")[0]["token_s"]
                 merged_at = [each["at"] for each in server.probe.events("state", swarm.started)]
                 stored["blocks"].append(summary(block, answers, target_s, merged_at) | machine())
-                write_json(path, stored, {"spec": spec, "options": options})
+                write_json(path, stored, {"spec": spec, "options": options}, part)
                 print(stored["blocks"][-1], flush=True)
 
         swarm.give_weights(hosts)
@@ -176,6 +183,7 @@ def summary(
     return {
         "arm": block.arm,
         "seconds": round(block.load.length_s, 1),
+        "target_s": target_s,
         "requests": len(answers),
         "failed": len(answers) - len(came),
         "late": len(answers) - sum(token_s <= target_s for token_s in came),
@@ -198,9 +206,10 @@ def report(stored: JsonObject) -> str:
     cells = {arm: "{:.1f} ({:.1f} to {:.1f})".format(*gain) for arm, gain in gains.items()}
     rows = [(arm, merges[arm], f"{fmean(late[arm]):.1f}", cells.get(arm, "")) for arm in arms]
     columns = ("policy", "merges", "late, %", "points that `calibrated` saves at equal merges")
+    target_s = fmean(block.get("target_s", stored["target_s"]) for block in blocks)
     introduction = (
         f"{num_rounds} rounds of a block for each policy. A mean block has {seconds:.0f} s and"
-        f" {requests:.0f} requests. An answer is late after {1e3 * stored['target_s']:.1f} ms a"
+        f" {requests:.0f} requests. An answer is late after {1e3 * target_s:.1f} ms a"
         " token, the node's own target at the end of the warm-up. In brackets is the 95 % interval"
         f" of the paired differences, by Student's t. {stored['note']}"
     )
@@ -235,6 +244,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=1000)
     parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
     parser.add_argument("--preset", default="small", help="the model")
+    parser.add_argument("--resume", action="store_true", help="keeps the stored rounds")
     parser.add_argument("--note", default="", help="for the report, such as what else ran")
     return parser
 

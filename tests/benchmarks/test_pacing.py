@@ -58,6 +58,13 @@ def test_the_arms_of_a_round_share_their_load_and_take_each_place_equally_often(
     assert all(6 <= after[0] - before[1] <= 18 for before, after in pairwise(bursts))
 
 
+def test_a_resumed_run_has_the_remaining_rounds_right_after_its_warm_up() -> None:
+    warm_up, *whole = blocks_of(1, 12, 3, 12)
+    _, *rest = blocks_of(1, 12, 3, 12, num_done=5)
+    assert [(b.arm, b.load) for b in rest] == [(b.arm, b.load) for b in whole[5 * len(ARMS) :]]
+    assert rest[0].start == warm_up.end
+
+
 def test_the_baselines_repeat_the_delays_of_calibrated_whatever_the_load() -> None:
     blocks, now = blocks_of(1, 1, 1, 1), 0.0
     pacer = InterleavedPacer(blocks, lambda: now, lambda _: None)
