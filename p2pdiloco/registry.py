@@ -9,8 +9,9 @@ import re
 from collections import UserDict
 from functools import cache
 from importlib import metadata
+from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 DataFormat = str
 """What a task's examples are: a key of `spec.traits.TRAITS`."""
@@ -39,8 +40,12 @@ class Registry(UserDict[str, Any]):
             self._entry_point(name)
         return name
 
+    def is_extension(self, name: str) -> bool:
+        """Returns whether `name` has the form "PACKAGE:NAME", be the package installed or not."""
+        return re.fullmatch(_EXTENSION, name) is not None
+
     def _entry_point(self, name: str) -> metadata.EntryPoint:
-        if self.group and re.fullmatch(_EXTENSION, name):
+        if self.group and self.is_extension(name):
             return _installed(self.group, *name.split(":"))
         others = ", or an installed extension as PACKAGE:NAME" if self.group else ""
         raise ValueError(f"expected one of {', '.join(self)}{others}, got {json.dumps(name[:60])}")
@@ -89,29 +94,28 @@ ENVIRONMENTS["sums[:NUMBER]"] = "tasks.rl.environments.sums:create"
 ENVIRONMENTS["calculator[:NUMBER]"] = "tasks.rl.environments.calculator:create"
 ENVIRONMENTS["reasoning-gym:NAME"] = "tasks.rl.environments.reasoning:create"
 
-TASKS: dict[str, TaskEntry] = {}
-TASKS["text"] = TaskEntry("tasks.text:TextTask", "text")
-TASKS["chat"] = TaskEntry("tasks.chat:ChatTask", "chat")
-TASKS["dpo"] = TaskEntry("tasks.dpo:DpoTask", "pairs")
-TASKS["vision"] = TaskEntry("tasks.vision:VisionTask", "images")
-TASKS["rl"] = TaskEntry("tasks.rl.task:RlTask", None)
-TASKS["script"] = TaskEntry("tasks.script:ScriptTask", None)
+TASK_DEFINITIONS = Registry("p2pdiloco.tasks")
+TASK_DEFINITIONS["text"] = "tasks.definitions.text:TEXT"
+TASK_DEFINITIONS["chat"] = "tasks.definitions.chat:CHAT"
+TASK_DEFINITIONS["dpo"] = "tasks.definitions.dpo:DPO"
+TASK_DEFINITIONS["vision"] = "tasks.definitions.vision:VISION"
+TASK_DEFINITIONS["rl"] = "tasks.definitions.rl:RL"
+TASK_DEFINITIONS["script"] = "tasks.definitions.script:SCRIPT"
 
-DATA_TASKS = [name for name, entry in TASKS.items() if entry.data_format]
-"""The values of the spec's key `task`. The table rl and `model.module` select the others."""
-
-if TYPE_CHECKING:
-    TaskName = str
-    DataTaskName = str
-else:  # pydantic refuses any other name, and lists these.
-    TaskName, DataTaskName = Literal[*TASKS], Literal[*DATA_TASKS]
+TaskName = str
+DataTaskName = str
+DATA_TASKS = ["text", "chat", "dpo", "vision"]
 
 _EXTENSION = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}:[A-Za-z0-9._-]{1,64}"
 _KEY_SYNTAX = {"[": "(", "]": ")?", "NUMBER": "[1-9][0-9]{0,7}", "NAME": "[a-z0-9_]{1,64}"}
 
 
 def load(path: str) -> Any:
-    return resolve_name(f"{__package__}.{path}")
+    """Imports "module:name". The module is looked for within this package first, as in
+    "tasks.text:TextTask", and then among the installed ones."""
+    top_module = re.split(r"[.:]", path)[0]
+    is_ours = find_spec(f"{__package__}.{top_module}") is not None
+    return resolve_name(f"{__package__}.{path}" if is_ours else path)
 
 
 def environment_key(text: str) -> str:

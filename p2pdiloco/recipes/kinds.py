@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 
 from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec
+from p2pdiloco.tasks.definitions import vision as vision_task
 
 Recipe: TypeAlias = dict[str, Any]
 
@@ -64,20 +65,22 @@ def of_strategy(draft: RunSpec) -> Recipe:
 
 
 def of_model(draft: RunSpec) -> Recipe:
-    model, is_vision = draft.model, draft.traits.classifies_images
-    if model.module:
+    """Returns the recipe of the draft's model, with the task's own settings laid over it."""
+    if draft.model.module:
         return script()
-    if model.checkpoint:
+    if draft.model.checkpoint:
         base = lora_fine_tuning() if draft.adapter else full_fine_tuning()
         base["inner.learning_rate"] /= draft.traits.rate_divisor
-        return vision_fine_tuning(base) if is_vision else base
-    if is_vision:
-        return vit() if is_vit(model) else vision()
-    return pretraining(width_of(model))
+    elif draft.traits.has_sequences:
+        base = pretraining(width_of(draft.model))
+    else:
+        base = scaled()
+    return base | dict(draft.task_definition.recipe(draft))
 
 
 def is_vit(model: ModelSpec) -> bool:
-    return model.preset == "tiny-vit" or (model.config or {}).get("model_type") == "vit"
+    """Returns whether a new model is a vision transformer."""
+    return vision_task.is_vit(model)
 
 
 def secured() -> Recipe:
@@ -192,24 +195,18 @@ def gossiped_adapter() -> Recipe:
 
 
 def vision() -> Recipe:
-    """A new image classifier, which needs a longer period than a language model."""
-    return scaled() | {
-        "inner.batch_size": 32,
-        "inner.learning_rate": 1e-3,
-        "inner.weight_decay": 0.05,
-        "sync.inner_steps": 4,
-        "sync.num_fragments": 4,
-    }
+    """Returns the recipe of a new convolutional image classifier."""
+    return scaled() | dict(vision_task.NEW_CLASSIFIER)
 
 
 def vit() -> Recipe:
-    """Nearly all of a ViT is matrices. Muon would leave a convolutional model to AdamW."""
-    return vision() | {"inner.optimizer": "muon", "inner.muon_learning_rate": 0.02}
+    """Returns the recipe of a new vision transformer."""
+    return scaled() | dict(vision_task.NEW_VIT)
 
 
 def vision_fine_tuning(base: Recipe) -> Recipe:
-    """Few images per step, since pretrained models are slow, but enough for batch normalization."""
-    return base | {"inner.batch_size": 16}
+    """Returns a recipe of fine-tuning as it suits an image classifier."""
+    return base | dict(vision_task.PRETRAINED_CLASSIFIER)
 
 
 def rl() -> Recipe:

@@ -5,22 +5,29 @@ draft, with them a run.
 """
 
 import math
-from typing import Self
+from typing import Self, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from p2pdiloco import registry
 from p2pdiloco.features import Features, features_of
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
 from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.section import Section, added
+from p2pdiloco.spec.section import ModelConfig, Section, added
 from p2pdiloco.spec.sync import SyncSpec
-from p2pdiloco.spec.traits import TaskTraits, task_traits
+from p2pdiloco.spec.task import (
+    DataTaskName,
+    TaskDefinition,
+    TaskTraits,
+    task_definition,
+    tasks_with_key,
+)
+from p2pdiloco.spec.traits import data_format_of
 
 DEFAULTS = "0.6"
 """The value of the key `defaults` in a new draft."""
@@ -68,6 +75,8 @@ DATA_KEYS_PROTOCOL_VERSION = 10
 DEFAULT_SYSTEM_PROTOCOL_VERSION = 10
 """The protocol of an RL run whose prompts get a default system message."""
 
+_Options = TypeVar("_Options", bound=Section)
+
 
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
@@ -83,10 +92,12 @@ class RunSpec(Section):
     tasks and the sampling."""
     protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
-    task: registry.DataTaskName | None = added(None)
+    task: DataTaskName | None = added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations;
-    `dpo`: prefer the chosen answers of pairs; `vision`: classify images. Left out, it is text or
-    chat, as the data suggests."""
+    `dpo`: prefer the chosen answers of pairs; `vision`: classify images; or PACKAGE:NAME, the task
+    of an installed package. Left out, it is text or chat, as the data suggests."""
+    task_options: ModelConfig | None = added(None)
+    """A table with the keys that the task of an installed package declares."""
     model: ModelSpec = ModelSpec(preset="tiny")
     adapter: AdapterSpec | None = added(None)
     data: DataSpec = DataSpec()
@@ -110,68 +121,117 @@ class RunSpec(Section):
             )
         return value
 
+    @field_validator("task_options")
+    @classmethod
+    def _options_are_the_tasks(
+        cls, options: ModelConfig | None, info: ValidationInfo
+    ) -> ModelConfig | None:
+        if not options:
+            return None  # Older nodes would refuse even an empty table.
+        has_valid_task = "task" in info.data
+        if has_valid_task:
+            task_definition(info.data["task"] or "text").read_options(options)
+        return options
+
     @model_validator(mode="after")
-    def _sections_agree(self) -> Self:
+    def _quorum_can_be_reached(self) -> Self:
         if self.sync.quorum > self.limits.max_contributors:
             raise ValueError(
-                f"sync.quorum must be at most limits.max_contributors = "
+                "sync.quorum must be at most limits.max_contributors = "
                 f"{self.limits.max_contributors}, got {self.sync.quorum}"
             )
-        if self.genesis and self.defaults:
+        return self
+
+    @model_validator(mode="after")
+    def _genesis_matches_the_tables(self) -> Self:
+        if self.genesis is None:
+            return self
+        if self.defaults:
             raise ValueError("defaults belongs to a draft; a run names every value itself")
-        if self.genesis and len(self.genesis.state_digests) != self.sync.num_fragments:
+        num_digests = len(self.genesis.state_digests)
+        if num_digests != self.sync.num_fragments:
             raise ValueError(
                 f"genesis.state_digests must name {self.sync.num_fragments} fragments, "
-                f"got {len(self.genesis.state_digests)}"
+                f"got {num_digests}"
             )
-        if self.security.robust and self.sync.gossips:
+        num_code_files = 1 if self.task_code else 0
+        if len(self._code_files()) != num_code_files:
+            raise ValueError(f"a manifest lists {CODE_FILE} once with rl.code, and never without")
+        return self
+
+    @model_validator(mode="after")
+    def _gossip_needs_no_synchronizer(self) -> Self:
+        """Screening contributions and averaging buffers are both the work of a synchronizer."""
+        if not self.sync.gossips:
+            return self
+        if self.security.robust:
             raise ValueError(
                 f"security.robust needs a synchronizer, which {self.sync.strategy} does not have; "
                 "leave out the key"
             )
-        if self.genesis and self.genesis.has_buffers and self.sync.gossips:
+        if self.genesis and self.genesis.has_buffers:
             raise ValueError(
                 f"sync.strategy {self.sync.strategy} cannot merge buffers, such as the statistics "
                 "of batch normalization; choose quorum"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _adapter_has_a_base(self) -> Self:
         if self.adapter and self.model.checkpoint is None:
             raise ValueError("an adapter needs model.checkpoint, the pretrained model to adapt")
-        if self.inner.batch_divisor > 1 and (self.rl or self.model.module):
+        return self
+
+    @model_validator(mode="after")
+    def _only_a_steered_batch_is_divided(self) -> Self:
+        if self.inner.batch_divisor > 1 and not self.traits.is_steered:
             raise ValueError("inner.batch_divisor is not for RL or scripts; remove the key")
         return self
 
     @model_validator(mode="after")
-    def _rl_fits(self, info: ValidationInfo) -> Self:
-        if self.rl is None:
-            return self
-        if self.task or self.data.source == "own":
-            raise ValueError('rl cannot be combined with task or data.source = "own"')
-        if self.data.eval_paths:
-            raise ValueError("rl holds out its own tasks, and cannot use data.eval_paths")
-        if self.sync.strategy != "quorum":
-            raise ValueError(f"rl needs sync.strategy quorum, got {self.sync.strategy}")
-        if self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments"):
+    def _model_suits_the_task(self) -> Self:
+        preset = self.model.preset
+        if preset in VISION_PRESETS and not self.traits.classifies_images:
+            raise ValueError(f'model.preset {preset} classifies images; set task = "vision"')
+        if self.traits.has_reference and not self.adapter:
             raise ValueError(
-                "rl needs sync.num_fragments 1, because a step is rolled out with one version of "
-                f"the whole model, got {self.sync.num_fragments}"
-            )
-        if self.sync.pacing != "fixed" or self.sync.gossip_below_quorum:
-            raise ValueError("rl needs sync.pacing fixed and no sync.gossip_below_quorum")
-        if self.data.sequence_length > TRAJECTORY_TOKENS_MAX:
-            raise ValueError(
-                f"rl needs data.sequence_length, of a whole trajectory, to be at most "
-                f"{TRAJECTORY_TOKENS_MAX}, got {self.data.sequence_length}"
-            )
-        if self.rl.answer_tokens_max >= self.data.sequence_length:
-            raise ValueError(
-                f"rl.answer_tokens_max must be smaller than data.sequence_length = "
-                f"{self.data.sequence_length}, which a whole trajectory may have, "
-                f"got {self.rl.answer_tokens_max}"
+                f"the task {self.task_name} needs a pretrained model and an adapter, below which "
+                "the base is its reference; use --model with --adapter lora, or add [adapter]"
             )
         return self
 
     @model_validator(mode="after")
-    def _mix2_is_planned(self) -> Self:
+    def _no_key_is_for_another_task(self) -> Self:
+        for path in self.task_definition.foreign_keys:
+            table_name, key = path.split(".")
+            table: Section = getattr(self, table_name)
+            if getattr(table, key) == type(table).model_fields[key].default:
+                continue
+            owners = " or ".join(f'"{name}"' for name in tasks_with_key(path))
+            if owners:
+                raise ValueError(f"{path} needs task = {owners}; remove the key")
+            raise ValueError(f'{path} is not for task = "{self.task_name}"; remove the key')
+        return self
+
+    @model_validator(mode="after")
+    def _task_accepts_the_spec(self) -> Self:
+        self.task_definition.validate(self)
+        return self
+
+    @model_validator(mode="after")
+    def _rollouts_have_one_fragment(self, info: ValidationInfo) -> Self:
+        """A draft may leave the key to its recipe, which then chooses 1."""
+        has_several = self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments")
+        if self.traits.rolls_out and has_several:
+            raise ValueError(
+                "rl needs sync.num_fragments 1, because a step is rolled out with one version of "
+                f"the whole model, got {self.sync.num_fragments}"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _mix2_wait_has_adaptive_rounds(self) -> Self:
+        """Only adaptive rounds of gossip can leave out a Mix2, and so keep to a share of time."""
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
             return self
@@ -188,55 +248,15 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _code_is_listed(self) -> Self:
-        if self.genesis and len(self._code_files()) != bool(self.task_code):
-            raise ValueError(f"a manifest lists {CODE_FILE} once with rl.code, and never without")
+    def _epochs_can_be_counted(self) -> Self:
+        if self.end.epochs and not self.shares_data:
+            why = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
+            raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
         return self
 
     def _code_files(self) -> list[RunFile]:
         files = self.manifest.files if self.manifest else ()
         return [file for file in files if file.name == CODE_FILE]
-
-    @model_validator(mode="after")
-    def _vision_fits(self) -> Self:
-        preset, is_vision = self.model.preset, self.traits.classifies_images
-        if preset in VISION_PRESETS and not is_vision:
-            raise ValueError(f'model.preset {preset} classifies images; set task = "vision"')
-        if preset and preset not in VISION_PRESETS and is_vision:
-            raise ValueError(
-                f"model.preset {preset} is a language model; the task vision takes "
-                f"{' or '.join(VISION_PRESETS)}"
-            )
-        for key in self.traits.foreign_data_keys:
-            if getattr(self.data, key) != DataSpec.model_fields[key].default:
-                whose = "text and chats, not for" if is_vision else "images, and needs"
-                raise ValueError(f'data.{key} is for {whose} task = "vision"; remove the key')
-        if is_vision and not (self.data.paths or self.data.dataset):
-            raise ValueError(
-                "the task vision needs images: name a folder with one folder per class in "
-                "data.paths, or a dataset in data.dataset"
-            )
-        if self.data.image_size and self.model.checkpoint:
-            raise ValueError("data.image_size is for a new model; a checkpoint brings its own size")
-        return self
-
-    @model_validator(mode="after")
-    def _reference_fits(self) -> Self:
-        if self.traits.has_reference and not self.adapter:
-            raise ValueError(
-                f"the task {self.task_name} needs a pretrained model and an adapter, below which "
-                "the base is its reference; use --model with --adapter lora, or add [adapter]"
-            )
-        if self.inner.dpo_beta != InnerSpec().dpo_beta and not self.traits.has_reference:
-            raise ValueError('inner.dpo_beta needs task = "dpo"; remove the key')
-        return self
-
-    @model_validator(mode="after")
-    def _epochs_are_known(self) -> Self:
-        if self.end.epochs and not self.shares_data:
-            why = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
-            raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
-        return self
 
     @property
     def architecture(self) -> ModelSpec:
@@ -267,7 +287,7 @@ class RunSpec(Section):
         return bool(asks_more or asks_more_of_rl) or dict(self.data) != dict(built_in)
 
     @property
-    def task_name(self) -> registry.TaskName:
+    def task_name(self) -> str:
         """The name of the run's task in the registry."""
         if self.rl:
             return "rl"
@@ -276,13 +296,23 @@ class RunSpec(Section):
         return self.manifest.task if self.manifest else self.task or "text"
 
     @property
-    def data_format(self) -> registry.DataFormat | None:
+    def data_format(self) -> DataFormat | None:
         """The format of the task's shards. None where a node reads no data."""
-        return registry.TASKS[self.task_name].data_format
+        return data_format_of(self.task_name)
+
+    @property
+    def task_definition(self) -> TaskDefinition:
+        return task_definition(self.task_name)
 
     @property
     def traits(self) -> TaskTraits:
-        return task_traits(self.task_name)
+        return self.task_definition.traits
+
+    def options_as(self, declared: type[_Options]) -> _Options:
+        """Returns [task_options] with its defaults. `declared` is the definition's `options`."""
+        options = self.task_definition.read_options(self.task_options or {})
+        assert isinstance(options, declared), f"{self.task_name} declares other options"
+        return options
 
     @property
     def task_code(self) -> str | None:
@@ -332,16 +362,15 @@ class RunSpec(Section):
     @property
     def rounds_protocol_version(self) -> int:
         """The protocol that the task, rules, batch, start, Mix2 and outer EMA need."""
+        return max(self.task_definition.least_protocol, self._settings_protocol_version())
+
+    def _settings_protocol_version(self) -> int:
         if self.inner.critical_batch_size:
             return CRITICAL_BATCH_PROTOCOL_VERSION
         if self.sync.tunes_mix2:
             return MIX2_WAIT_PROTOCOL_VERSION
         version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
-        if (
-            self.inner.batch_divisor > 1
-            or self.sync.merge == "normalized"
-            or self.traits.has_reference
-        ):
+        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
             return max(version, RULES_PROTOCOL_VERSIONS["0.5"])
         start = self.adapter and self.adapter.start
         has_newer_key = self.sync.wait_for or self.outer.trend_decay or start

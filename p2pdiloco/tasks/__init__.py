@@ -1,4 +1,4 @@
-"""What a run learns. A task is one file here and one line in `registry.TASKS`.
+"""What a run learns. A task is a class here, a file in `definitions/` and a line in the registry.
 
 `base.py` says what a task provides: a model, a trainer, an evaluation and an export. Read `text.py`
 as the plainest one, and `rl/` for reinforcement learning.
@@ -6,7 +6,7 @@ as the plainest one, and `rl/` for reinforcement learning.
 
 from typing import TYPE_CHECKING
 
-from p2pdiloco.registry import TASKS, load
+from p2pdiloco.registry import load
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 def open_task(spec: RunSpec, files: RunFiles) -> "Task":
     """Returns the task of a run, on a peer that holds these files."""
-    is_local = spec.task_name == "text" and spec.manifest is None
-    task: type[Task] = load("tasks.text:LocalTextTask" if is_local else TASKS[spec.task_name].path)
+    reads_local_text = spec.manifest is None and spec.traits.packs_documents  # protocol 1
+    path = "tasks.text:LocalTextTask" if reads_local_text else spec.task_definition.task_class
+    task: type[Task] = load(path)
     return task(spec, files)

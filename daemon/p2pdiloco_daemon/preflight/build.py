@@ -18,7 +18,6 @@ from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Answers, Example
-from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
@@ -35,7 +34,7 @@ from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
-from p2pdiloco.registry import TaskName
+from p2pdiloco.registry import TaskName, load
 from p2pdiloco.spec import AdapterSpec, Footprint
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
@@ -231,6 +230,7 @@ def _write_data(
             held_out = held_out and (_embeddable(example, inputs, num_rows) for example in held_out)
         first, judge = next(examples), Judge(kind, tokenizer)
         examples, limit = judge.observed(chain([first], examples)), draft.data.max_tokens
+        write_shards = load(draft.task_definition.shard_writer)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     inputs.warnings += unlearnt_labels(draft.data, inputs.base)

@@ -11,12 +11,11 @@ from p2pdiloco.data.held_out import ALL_TRAINED
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
-from p2pdiloco.data.shards import write_shards
 from p2pdiloco.data.tokenizer import load_tokenizer
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.traits import TRAITS, definition_of_format
 from p2pdiloco_daemon.provision.child_calls import (
     TOKENIZE,
     ByteCount,
@@ -61,6 +60,7 @@ def _write_tokens(
         progress
     )
     length, folder = data.sequence_length, _emptied(files.data)
+    write_shards = load(definition_of_format(kind).shard_writer)
     made = write_shards(examples, kind, tokenizer, length, folder, data.max_tokens)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"

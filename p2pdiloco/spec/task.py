@@ -1,0 +1,196 @@
+"""How a task declares itself, and how its declaration is found by name.
+
+A `TaskDefinition` holds all that is known about a task without torch, so that a daemon can follow a
+run without loading a model. The parts that need torch are in the task's subclass of
+`tasks.base.Task`. The built-in definitions are in `tasks/definitions/`.
+"""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from typing import Annotated, Any, Literal, TypeAlias
+
+from pydantic import AfterValidator
+
+from p2pdiloco.errors import one_line
+from p2pdiloco.registry import TASK_DEFINITIONS
+from p2pdiloco.spec.data import IMAGE_KEYS
+from p2pdiloco.spec.section import Section
+
+PACKAGE_TASKS_PROTOCOL_VERSION = 10
+"""The first protocol whose nodes know tasks from installed packages, and [task_options]."""
+
+RowShape: TypeAlias = Literal["documents", "chats", "pairs", "images"]
+"""What one row of a task's data holds. "pairs" have a chosen and a rejected answer, and "images"
+have a class."""
+
+_RunSpec: TypeAlias = Any
+"""Stands for `RunSpec`, whose module imports this one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskTraits:
+    """The facts about a task that the rest of the code asks for, in place of the task's name.
+
+    The defaults are those of a causal language model that learns from data.
+    """
+
+    encoder: str | None = None
+    """The "module:name" of the `data.examples.Encoder` that turns records into its examples."""
+    marks_answers: bool = False
+    """Whether examples stay whole and have a mask of targets. Else they are joined into windows."""
+    num_sequences: int = 1
+    """The sequences in one example, of up to `data.sequence_length` tokens each."""
+    has_reference: bool = False
+    """Whether the loss compares the model with the one that the run began with. That reference is
+    the base below an adapter, so such a task needs an adapter."""
+    rate_divisor: int = 1
+    """How many times lower the usual learning rate is than that of other fine-tuning."""
+    unit: Literal["token", "image"] = "token"
+    """The unit in which the run counts its work."""
+    has_sequences: bool = True
+    """Whether examples are tokenized, and `data.sequence_length` bounds them."""
+    foreign_data_keys: tuple[str, ...] = IMAGE_KEYS
+    """The keys of [data] that the task does not read, and that a spec must leave out."""
+    pipeline_tag: str | None = "text-generation"
+    """The model's use, as the Hugging Face hub names it."""
+    loss_per: str = "token"
+    """The loss is in nats per this."""
+    accuracy_name: str = "exact match"
+    """What the result and the page call `Score.accuracy`, if an evaluation has one."""
+    accuracy_meaning: str = "answers that the model gives word for word"
+    """Completes "the share of the"."""
+    is_steered: bool = True
+    """Whether the node may scale batch and rates, decay them, and average the merged models."""
+    directions_agree: bool = True
+    """Whether honest outer gradients on shared data point the same way."""
+    may_send_zero: bool = False
+    """Whether an honest outer gradient can be zero, so that every release accepts one."""
+    rolls_out: bool = False
+    """Whether every node generates, and learners step on the swarm's episodes instead of data.
+    They then wait for each merge."""
+    grace_least_s: float = 0.0
+    """The shortest time for which a round waits for stragglers."""
+    why_unscored: str | None = None
+    """The reason why no bootstrap peer can compute a held-out loss, if there is one."""
+
+    @property
+    def has_held_out(self) -> bool:
+        return not self.why_unscored
+
+    @property
+    def generates_text(self) -> bool:
+        return self.pipeline_tag == "text-generation"
+
+    @property
+    def packs_documents(self) -> bool:
+        """Whether the task's examples are documents, which are joined and cut into windows."""
+        return self.encoder is not None and not self.marks_answers
+
+    @property
+    def imitates_answers(self) -> bool:
+        """Whether an example shows the one answer that the model is to give."""
+        return self.marks_answers and self.num_sequences == 1
+
+    @property
+    def classifies_images(self) -> bool:
+        return self.pipeline_tag == "image-classification"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskDefinition:
+    """One task: its rows, keys, rates, validation and least protocol, and where its class is.
+
+    To vary a built-in task, pass its definition to `dataclasses.replace`.
+    """
+
+    task_class: str
+    """The "module:name" of the task's subclass of `tasks.base.Task`. Only processes that hold a
+    model import it."""
+    rows: RowShape | None
+    """What `new` and `train` look for in the columns of a table. None if nodes read no data; the
+    key `task` cannot name such a task."""
+    traits: TaskTraits
+    shard_writer: str = "data.shards:write_shards"
+    """The "module:name" of the function that stores the examples of `traits.encoder`. The task's
+    class reads what it writes."""
+    own_keys: tuple[str, ...] = ()
+    """The keys of the standard tables that are made for this task, such as "inner.dpo_beta". A task
+    that does not list such a key refuses it."""
+    options: type[Section] = Section
+    """Declares the task's keys in the table [task_options], each with a default.
+    `RunSpec.options_as` reads them."""
+    recipe: Callable[[_RunSpec], Mapping[str, Any]] = lambda _draft: {}
+    """Returns defaults for a draft, as `table.key`. They replace those of the model's recipe, but
+    not what `recipes/kinds.py` then sets for an adapter or a strategy."""
+    validate: Callable[[_RunSpec], None] = lambda _spec: None
+    """Raises ValueError, with a message for the owner, if the task cannot train a spec."""
+    least_protocol: int = PACKAGE_TASKS_PROTOCOL_VERSION
+    """The first protocol whose nodes know the task."""
+
+    @property
+    def foreign_keys(self) -> list[str]:
+        """The keys of the standard tables that this task refuses, as `table.key`."""
+        keys = [f"data.{key}" for key in self.traits.foreign_data_keys]
+        for name in TASK_DEFINITIONS:
+            keys += task_definition(name).own_keys
+        return [key for key in dict.fromkeys(keys) if key not in self.own_keys]
+
+    def read_options(self, values: Mapping[str, Any]) -> Section:
+        """Returns the table [task_options] with its defaults. Raises ValueError."""
+        known = self.options.model_fields
+        for key in values:
+            if key not in known:
+                has = f"has the keys {', '.join(known)}" if known else "has no keys in this table"
+                raise ValueError(f"unknown key {json.dumps(key[:60])}; the run's task {has}")
+        # By way of JSON, because strict mode takes a list for a tuple only from there.
+        return self.options.model_validate_json(json.dumps(values))
+
+
+@cache
+def task_definition(name: str) -> TaskDefinition:
+    """Returns the definition of a built-in task, or of "PACKAGE:NAME". Raises ValueError."""
+    TASK_DEFINITIONS.checked(name)
+    try:
+        definition = TASK_DEFINITIONS[name]
+    except (ImportError, AttributeError) as error:
+        raise ValueError(
+            f"the task {name} is installed, but cannot be imported: {one_line(error)}"
+        ) from error
+    if not isinstance(definition, TaskDefinition):
+        raise ValueError(
+            f"the entry point of the task {name} must name a TaskDefinition, "
+            f"got {type(definition).__name__}"
+        )
+    return definition
+
+
+def data_task_names() -> list[str]:
+    """Returns the built-in values of the key `task`. [rl] and `model.module` select the others."""
+    return [name for name in TASK_DEFINITIONS if task_definition(name).rows]
+
+
+def tasks_with_key(key: str) -> list[str]:
+    """Returns the built-in tasks that have `table.key` among their own keys."""
+    return [name for name in TASK_DEFINITIONS if key in task_definition(name).own_keys]
+
+
+def checked_data_task(name: str) -> str:
+    """Returns `name` if the key `task` may have this value. Raises ValueError."""
+    may_exist = name in TASK_DEFINITIONS or TASK_DEFINITIONS.is_extension(name)
+    if may_exist and task_definition(name).rows:
+        return name
+    raise ValueError(
+        f"expected one of {', '.join(data_task_names())}, or an installed extension as "
+        f"PACKAGE:NAME, got {json.dumps(name[:60])}"
+    )
+
+
+def _checked_task(name: str) -> str:
+    task_definition(name)
+    return name
+
+
+TaskName = Annotated[str, AfterValidator(_checked_task)]
+DataTaskName = Annotated[str, AfterValidator(checked_data_task)]

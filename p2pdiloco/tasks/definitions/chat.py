@@ -1,0 +1,11 @@
+"""Declares the task `chat`, which predicts the assistant's turns of conversations."""
+
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.spec.task import TaskDefinition, TaskTraits
+
+CHAT = TaskDefinition(
+    task_class="tasks.chat:ChatTask",
+    rows="chats",
+    traits=TaskTraits(encoder="data.examples:ChatEncoder", marks_answers=True),
+    least_protocol=PROTOCOL_VERSION,
+)

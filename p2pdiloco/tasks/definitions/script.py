@@ -1,0 +1,16 @@
+"""Declares the task `script`, in which each member's own program trains the model."""
+
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.spec.task import TaskDefinition, TaskTraits
+
+SCRIPT = TaskDefinition(
+    task_class="tasks.script:ScriptTask",
+    rows=None,
+    traits=TaskTraits(
+        pipeline_tag=None,
+        is_steered=False,
+        may_send_zero=True,  # The data may not reach some layers.
+        why_unscored="only the members' scripts can run the model",
+    ),
+    least_protocol=PROTOCOL_VERSION,
+)

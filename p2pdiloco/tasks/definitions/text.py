@@ -1,0 +1,11 @@
+"""Declares the task `text`, which predicts every token of documents."""
+
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.spec.task import TaskDefinition, TaskTraits
+
+TEXT = TaskDefinition(
+    task_class="tasks.text:TextTask",
+    rows="documents",
+    traits=TaskTraits(encoder="data.examples:TextEncoder"),
+    least_protocol=PROTOCOL_VERSION,
+)
