@@ -1,7 +1,8 @@
 """The merge rules, codecs, optimizers, environments and tasks that a spec can name.
 
 An entry is "module:name" within this package, or an entry point of an installed one. It is imported
-on first use, so that a spec can be validated without torch. See docs/how-to/extending.md.
+on first use, so that a spec can be validated without torch. Only a task's definition, which has no
+torch, is imported for that. See docs/how-to/extending.md.
 """
 
 import json
@@ -14,7 +15,14 @@ from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
 DataFormat = str
-"""What a task's examples are: a key of `spec.traits.TRAITS`."""
+"""The name under which the data pipeline knows a task: a key of `spec.traits.TRAITS`."""
+
+TaskName = str
+"""A key of `TASK_DEFINITIONS`, or "PACKAGE:NAME"."""
+
+
+class NotInstalledError(ValueError):
+    """A spec names an extension that this machine lacks."""
 
 
 class Registry(UserDict[str, Any]):
@@ -27,7 +35,8 @@ class Registry(UserDict[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if name in self:
-            return load(entry) if isinstance(entry := self.data[name], str) else entry
+            entry = self.data[name]
+            return load(entry) if isinstance(entry, str) else entry
         try:
             point = self._entry_point(name)
         except ValueError as error:
@@ -61,11 +70,6 @@ class OptimizerEntry(NamedTuple):
     the parameter's shape."""
     bytes_per_parameter: int
     """The most memory that this state takes."""
-
-
-class TaskEntry(NamedTuple):
-    path: str
-    data_format: DataFormat | None
 
 
 MERGE_RULES = Registry("p2pdiloco.merge_rules")
@@ -102,9 +106,6 @@ TASK_DEFINITIONS["vision"] = "tasks.definitions.vision:VISION"
 TASK_DEFINITIONS["rl"] = "tasks.definitions.rl:RL"
 TASK_DEFINITIONS["script"] = "tasks.definitions.script:SCRIPT"
 
-TaskName = str
-DataTaskName = str
-DATA_TASKS = ["text", "chat", "dpo", "vision"]
 
 _EXTENSION = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}:[A-Za-z0-9._-]{1,64}"
 _KEY_SYNTAX = {"[": "(", "]": ")?", "NUMBER": "[1-9][0-9]{0,7}", "NAME": "[a-z0-9_]{1,64}"}
@@ -136,13 +137,13 @@ def _installed(group: str, package: str, name: str) -> metadata.EntryPoint:
     try:
         found = metadata.distribution(package)
     except metadata.PackageNotFoundError:
-        raise ValueError(
+        raise NotInstalledError(
             f"needs the package {package}, which is not installed beside p2pdiloco; get it from "
             "a source that you trust, since its code will run here"
         ) from None
     for point in found.entry_points.select(group=group, name=name):
         return point
-    raise ValueError(
+    raise NotInstalledError(
         f"{package} {found.version} has no entry point {name} in the group {group}; check the "
         "name, and that this is the version that the run's owner has"
     )

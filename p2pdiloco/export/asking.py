@@ -32,7 +32,7 @@ def tokenizer_as_trained(
 
 def names_rows(spec: RunSpec) -> bool:
     """Whether the spec itself shows that the task `text` learns questions and their answers."""
-    return bool(spec.data.prompt_column) and spec.data_format == "text"
+    return bool(spec.data.prompt_column) and spec.traits.packs_documents
 
 
 def private_system_message(spec: RunSpec, lessons: Lessons) -> str | None:

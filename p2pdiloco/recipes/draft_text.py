@@ -10,8 +10,9 @@ import tomlkit
 from pydantic import BaseModel
 
 from p2pdiloco.recipes.resolve import upgraded, with_defaults
-from p2pdiloco.registry import CODECS, DATA_TASKS, ENVIRONMENTS, MERGE_RULES
+from p2pdiloco.registry import CODECS, ENVIRONMENTS, MERGE_RULES
 from p2pdiloco.spec import AdapterSpec, DataSpec, RlSpec, RunSpec
+from p2pdiloco.spec.task import data_task_names
 
 _HEADER = """\
 # A p2pdiloco run. To set a key, remove its #; the other keys keep their values.
@@ -20,6 +21,8 @@ _HEADER = """\
 _POINTER = "# For all keys, see `p2pdiloco new --all OTHER.toml` or docs/reference/spec.md."
 
 _TABLES = ("model", "adapter", "data", "inner", "outer", "sync", "rl", "limits", "security", "end")
+_NOT_KEYS = (*_TABLES, "task_options", "genesis")
+"""The fields of a spec that are not written among its top-level keys."""
 _OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
 """The long form shows them as comments in a draft without them."""
 
@@ -54,7 +57,7 @@ _IMPLIED = (("tokenizer", "bytes"), ("source", "kjv"))
 """They are not written, so that they follow a checkpoint or paths that the owner adds."""
 
 _REGISTERED = {
-    "task": DATA_TASKS,
+    "task": data_task_names(),
     "merge": MERGE_RULES,
     "wire": CODECS,
     "mix_wire": CODECS,
@@ -66,17 +69,33 @@ def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
     """Returns a file with the key `defaults` that resolves to `with_defaults(draft)`."""
     draft = upgraded(draft)
     run = with_defaults(draft)
-    render, unused = (_long_table, _unread(run)) if all_keys else (_short_table, _idle(run))
+    render = _long_table if all_keys else _short_table
+    unused = _unread(run) if all_keys else _idle(run)
     parts = [_HEADER if all_keys else f"{_HEADER}\n{_POINTER}"]
     parts.append("\n".join(render("", draft, run, unused)))
+    if draft.task_definition.options.model_fields:
+        parts.append("\n".join(_options_table(draft)))
     for name in _TABLES:
-        if own := getattr(draft, name):
+        own = getattr(draft, name)
+        if own:
             lines = list(render(f"{name}.", own, getattr(run, name), unused))
-            parts += ["\n".join([f"[{name}]", *lines])] if lines else []
+            if lines:
+                parts.append("\n".join([f"[{name}]", *lines]))
         elif all_keys:
             absent = _OPTIONAL_TABLES[name]
             parts.append("\n".join([f"# [{name}]", *render(f"{name}.", absent, absent, unused)]))
     return "\n\n".join(parts) + "\n"
+
+
+def _options_table(draft: RunSpec) -> Iterator[str]:
+    """Shows all of the task's own keys in both forms, because our reference cannot list them."""
+    declared = draft.task_definition.options
+    defaults = declared().model_dump(mode="json")
+    given = draft.task_options or {}
+    yield "[task_options]"
+    for key, field in declared.model_fields.items():
+        yield from _comment(field.description or "")
+        yield _line(key, given[key]) if key in given else f"# {_line(key, defaults.get(key))}"
 
 
 def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -> Iterator[str]:
@@ -85,7 +104,7 @@ def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) 
     for key, value in run:
         path = prefix + key
         hint = f"  # {_HINTS[path]}" if path in _HINTS else ""
-        if path in (*_TABLES, "genesis"):
+        if path in _NOT_KEYS:
             continue
         if _is_set(own, key):
             yield _line(key, getattr(own, key)) + hint
@@ -98,7 +117,7 @@ def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -
         yield from _comment((type(run).__doc__ or "").split("\n\n")[0])
     for key, field in type(run).model_fields.items():
         path = prefix + key
-        if path in (*_TABLES, "genesis") or (path in unused and not _is_set(own, key)):
+        if path in _NOT_KEYS or (path in unused and not _is_set(own, key)):
             continue
         yield from _comment(field.description or "")
         if key in _REGISTERED:
@@ -109,13 +128,11 @@ def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -
 
 def _unread(run: RunSpec) -> set[str]:
     """Returns the keys that this kind of run cannot use."""
-    keys = {f"data.{key}" for key in run.traits.foreign_data_keys}
+    keys = set(run.task_definition.foreign_keys)
     if not run.model.module:
         keys |= {"model.module", "limits.max_step_tokens"}
     if run.task_code:
         keys |= {"rl.environment", "data.source", "data.paths", "data.dataset"}
-    if not run.traits.has_reference:
-        keys |= {"inner.dpo_beta"}
     if not run.shares_data:
         keys |= {"data.eval_paths"}
     return keys | {"protocol_version"}

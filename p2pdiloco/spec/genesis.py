@@ -6,7 +6,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from p2pdiloco.spec.section import ModelConfig, Section, added
-from p2pdiloco.spec.task import TaskName
+from p2pdiloco.spec.task import KnownTaskName
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
@@ -100,7 +100,7 @@ class Footprint(Section):
 class Manifest(Section):
     """All that a node needs beside the trained weights."""
 
-    task: TaskName
+    task: KnownTaskName
     files: tuple[RunFile, ...]
     footprint: Footprint | None
     """None where the learners are the members' scripts."""

@@ -20,6 +20,7 @@ import msgpack
 from pydantic import JsonValue, ValidationError
 
 from p2pdiloco.errors import PeerError, UnsupportedRunError
+from p2pdiloco.registry import NotInstalledError
 from p2pdiloco.run_id import run_id
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.toml import describe_errors, protocol_problem
@@ -133,6 +134,12 @@ def _compact(values: JsonValue) -> bytes:
 
 
 def _why_refused(error: ValidationError, values: JsonValue) -> str:
+    """Names a missing extension first, since no update of p2pdiloco would bring it."""
+    for item in error.errors():
+        cause = item.get("ctx", {}).get("error")
+        if isinstance(cause, NotInstalledError):
+            key = ".".join(map(str, item["loc"]))
+            return f"the run's spec: {key}: {cause}"
     problems = describe_errors(error, "the run's spec")
     match values:
         case {"genesis": {"manifest": {"versions": {"p2pdiloco": str(version)}}}}:

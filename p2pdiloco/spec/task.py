@@ -7,11 +7,11 @@ run without loading a model. The parts that need torch are in the task's subclas
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Annotated, Any, Literal, TypeAlias
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, Field
 
 from p2pdiloco.errors import one_line
 from p2pdiloco.registry import TASK_DEFINITIONS
@@ -127,7 +127,12 @@ class TaskDefinition:
     validate: Callable[[_RunSpec], None] = lambda _spec: None
     """Raises ValueError, with a message for the owner, if the task cannot train a spec."""
     least_protocol: int = PACKAGE_TASKS_PROTOCOL_VERSION
-    """The first protocol whose nodes know the task."""
+    """The first protocol whose nodes know the task. For a package's task it is at least 10."""
+
+    def __post_init__(self) -> None:
+        for key, field in self.options.model_fields.items():
+            if field.is_required():
+                raise ValueError(f"task_options.{key} needs a default")
 
     @property
     def foreign_keys(self) -> list[str]:
@@ -154,7 +159,7 @@ def task_definition(name: str) -> TaskDefinition:
     TASK_DEFINITIONS.checked(name)
     try:
         definition = TASK_DEFINITIONS[name]
-    except (ImportError, AttributeError) as error:
+    except Exception as error:  # A package's module can fail in any way.
         raise ValueError(
             f"the task {name} is installed, but cannot be imported: {one_line(error)}"
         ) from error
@@ -163,7 +168,11 @@ def task_definition(name: str) -> TaskDefinition:
             f"the entry point of the task {name} must name a TaskDefinition, "
             f"got {type(definition).__name__}"
         )
-    return definition
+    if name in TASK_DEFINITIONS:
+        return definition
+    # It may have been copied from a built-in task that older nodes know.
+    least_protocol = max(definition.least_protocol, PACKAGE_TASKS_PROTOCOL_VERSION)
+    return replace(definition, least_protocol=least_protocol)
 
 
 def data_task_names() -> list[str]:
@@ -192,5 +201,14 @@ def _checked_task(name: str) -> str:
     return name
 
 
-TaskName = Annotated[str, AfterValidator(_checked_task)]
-DataTaskName = Annotated[str, AfterValidator(checked_data_task)]
+def _list_data_tasks(schema: dict[str, Any]) -> None:
+    schema["examples"] = data_task_names()
+
+
+KnownTaskName = Annotated[str, AfterValidator(_checked_task)]
+"""The type of a manifest's task."""
+
+DataTaskName = Annotated[
+    str, AfterValidator(checked_data_task), Field(json_schema_extra=_list_data_tasks)
+]
+"""The type of the key `task`."""

@@ -20,6 +20,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.drafting.run_draft import draft_run
 from p2pdiloco_daemon.cli.drafting.spec_file import keys_set_by_options, name_from, write_draft
@@ -35,7 +36,7 @@ from p2pdiloco_daemon.system.terminal import say
 STEM_CHARS_MAX = 40
 
 _SUBJECT = re.compile(
-    r"task|model\.|adapter\.start|end\.|rl\.(code|prompts)"
+    r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"
     r"|data\.(source|paths|eval_paths|dataset$|max_tokens|tokenizer)"
 )
 """The keys that say what is trained. Any other may be edited, unless an option sets it."""
@@ -173,7 +174,8 @@ def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> s
     may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
     if may_be_fitted and options.model and not options.names_an_end:
         fitted.add("end.epochs")
-    if found.data.prompt_column and found.task == "text" and not wanted.task:
+    learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
+    if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
         fitted.add("task")  # to a model without a chat template
     return fitted
 

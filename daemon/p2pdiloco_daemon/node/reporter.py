@@ -153,7 +153,7 @@ class Reporter:
 
     def _with_core(self, status: view.Status, started: float) -> view.Status:
         state, unit = self.node.state, status.run.unit
-        is_script = status.run.task == "script" or bool(self.learner and self.learner.is_script)
+        is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
         first_merge_at = self.shell.first_merge_at
         synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
         return replace(

@@ -145,9 +145,13 @@ class StatusBuilder:
         diagnosis, access = diagnose(facts), None
         run = view.Run(id=self.node_dir.run_id, name="")
         if spec:
-            run = replace(run, name=spec.name, task=spec.task_name, unit=spec.traits.unit)
             run = replace(
                 run,
+                name=spec.name,
+                task=spec.task_name,
+                is_script=spec.model.module is not None,
+                generates_text=spec.traits.generates_text,
+                unit=spec.traits.unit,
                 scored_on=scored_on(spec),
                 loss_per=spec.traits.loss_per,
                 accuracy_name=spec.traits.accuracy_name,

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from itertools import chain
@@ -18,6 +18,7 @@ from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Answers, Example
+from p2pdiloco.data.shards import ShardSummary
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
@@ -230,7 +231,7 @@ def _write_data(
             held_out = held_out and (_embeddable(example, inputs, num_rows) for example in held_out)
         first, judge = next(examples), Judge(kind, tokenizer)
         examples, limit = judge.observed(chain([first], examples)), draft.data.max_tokens
-        write_shards = load(draft.task_definition.shard_writer)
+        write_shards: Callable[..., ShardSummary] = load(draft.task_definition.shard_writer)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     inputs.warnings += unlearnt_labels(draft.data, inputs.base)

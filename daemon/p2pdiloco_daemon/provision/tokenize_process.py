@@ -11,6 +11,7 @@ from p2pdiloco.data.held_out import ALL_TRAINED
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
+from p2pdiloco.data.shards import ShardSummary
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
@@ -60,7 +61,7 @@ def _write_tokens(
         progress
     )
     length, folder = data.sequence_length, _emptied(files.data)
-    write_shards = load(definition_of_format(kind).shard_writer)
+    write_shards: Callable[..., ShardSummary] = load(definition_of_format(kind).shard_writer)
     made = write_shards(examples, kind, tokenizer, length, folder, data.max_tokens)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"

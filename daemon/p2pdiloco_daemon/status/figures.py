@@ -115,7 +115,7 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
 def _is_awaited(figure: Figure, document: JsonObject) -> bool:
     """Whether a figure without a value keeps its place."""
     if figure.optional == "for scripts":
-        is_script_run = document.get("run", {}).get("task") == "script"
+        is_script_run = document.get("run", {}).get("is_script")
         return not (is_script_run or (document.get("learner") or {}).get("is_script"))
     return not figure.optional and figure.unit != "text" and figure.card not in _BRIEF_CARDS
 

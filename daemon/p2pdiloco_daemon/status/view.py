@@ -60,6 +60,10 @@ class Run:
     """Hex digest of the signed run spec."""
     name: str
     task: str | None = None
+    is_script: bool = False
+    """Whether the members train the model in scripts of their own."""
+    generates_text: bool = False
+    """Whether nodes can generate text with the model."""
     unit: str = "token"
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"

@@ -25,6 +25,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
+from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser, main
@@ -348,7 +349,7 @@ def test_it_offers_what_is_registered(
         assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"), all_keys=True)
     with pytest.raises(SystemExit):
         main(["new", "--help"])
-    assert f"--task {{{','.join(registry.DATA_TASKS)},rl}}" in capsys.readouterr().out
+    assert f"--task {{{','.join(data_task_names())},rl}}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("failing", ["pathlib.Path.write_text", "os.fsync"], ids=["spec", "key"])

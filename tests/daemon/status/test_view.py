@@ -82,6 +82,7 @@ rollouts.tokens_per_s rollouts.waiting
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
 run.id run.name run.scored_on run.task run.unit run.accuracy_name run.accuracy_meaning run.loss_per
+run.is_script run.generates_text
 sentence state directory traffic.upload_capacity_bytes_per_s
 findings[].advice findings[].cause findings[].detail findings[].headline findings[].label
 findings[].tone control.pause.cause control.pause.sentence control.pause.until control.problem

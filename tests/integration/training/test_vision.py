@@ -195,7 +195,7 @@ def test_a_member_with_own_images_is_held_to_the_classes_of_the_run(tmp_path: Pa
         ("", 'set task = "vision"'),
         ('model.checkpoint = "resnet"', 'set task = "vision"'),
         ('data.augment = "shift"', 'needs task = "vision"'),
-        ('task = "vision"\ndata.tokenizer = "gpt2"', "data.tokenizer is for text"),
+        ('task = "vision"\ndata.tokenizer = "gpt2"', 'tokenizer is not for task = "vision"'),
         ('task = "vision"\ndata.image_size = 53', "a multiple of 6"),
         ('task = "vision"\nmodel.config = {model_type = "llama"}', "does not classify images"),
         ('task = "vision"\nmodel.config = {model_type = "vit", num_channels = 1}', "expected 3"),

@@ -9,9 +9,9 @@ from p2pdiloco.data.columns import Keys
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, for_task, new_model
-from p2pdiloco.registry import DATA_TASKS
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
+from p2pdiloco.spec.task import checked_data_task
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.cli.drafting.columns import settled_columns
 from p2pdiloco_daemon.cli.drafting.drafts import (
@@ -83,8 +83,9 @@ def draft_run(
 
 def _with_implied(options: DraftOptions) -> DraftOptions:
     """The task and the adapter choose the draft's rate, so their keys count as their options."""
-    if options.settings.get("task") in DATA_TASKS:
-        options = replace(options, task=options.settings["task"])
+    if "task" in options.settings:
+        with suppress(ValueError):  # `with_settings` reports it
+            options = replace(options, task=checked_data_task(str(options.settings["task"])))
     if options.model and any(key.startswith("adapter.") for key in options.settings):
         options = replace(options, adapter=options.adapter or "lora")
     return options
@@ -129,7 +130,7 @@ def _with_columns(
     if has_table and (keys or not draft.task or draft.traits.marks_answers):
         with suppress(OSError):  # `write_draft` reports it
             base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
-        wants_pairs = draft.traits.num_sequences == 2
+        wants_pairs = draft.task_definition.rows == "pairs"
         keys, notes = settled_columns(
             draft.data, base, keys, wants_pairs=wants_pairs, must_settle=must_settle
         )
@@ -163,7 +164,7 @@ def _data_draft(options: DraftOptions, file: Path) -> RunSpec:
     elif model is not None:
         draft = for_task(pretrained_draft(name, model, data, adapter, base), task)
     else:
-        draft = new_model(name, preset, data, task)
+        draft = new_model(name, preset, data, None)  # The task validates only the finished draft.
     return draft.model_copy(update={"task": task})
 
 
@@ -193,7 +194,7 @@ def _with_eval_data(draft: RunSpec, names: tuple[str, ...], base: Path) -> RunSp
 
 
 def _rl_draft(options: DraftOptions, file: Path) -> RunSpec:
-    if options.task not in (None, "rl"):
+    if options.task and not task_traits(options.task).rolls_out:
         raise UserError(f"--code and --prompts are for --task rl, not for {options.task}")
     if not (options.model and options.code):
         raise UserError(

@@ -4,8 +4,9 @@ import argparse
 from typing import Any, get_args
 
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
-from p2pdiloco.registry import DATA_TASKS
+from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec import Preset
+from p2pdiloco.spec.task import checked_data_task, data_task_names
 from p2pdiloco_daemon.cli.options.numbers import positive_number_of, token_count
 from p2pdiloco_daemon.cli.options.settings import add_column_options, add_setting_options
 
@@ -32,7 +33,7 @@ def add_abbreviations(parser: argparse.ArgumentParser) -> None:
     keep("--d --da --dat", "data", nargs="+", action="extend")
     keep("--ma --max --max-", "max_tokens", type=token_count)
     keep("--pro --prom --promp --prompt", "prompts")
-    keep("--t", "task", choices=(*DATA_TASKS, "rl"))
+    keep("--t", "task", type=_task_name)
 
 
 def _add_model_options(parser: argparse._ActionsContainer, adapter: str) -> None:
@@ -60,10 +61,31 @@ def _add_model_options(parser: argparse._ActionsContainer, adapter: str) -> None
     )
     parser.add_argument(
         "--task",
-        choices=(*DATA_TASKS, "rl"),
+        type=_task_name,
+        metavar="{" + ",".join(_built_in_tasks()) + "}",
         help="what to learn; chat is SFT, dpo learns from preference pairs, and rl from the "
-        "rewards in --code (default: as the data suggests)",
+        "rewards in --code; also PACKAGE:NAME, the task of an installed package (default: as the "
+        "data suggests)",
     )
+
+
+def _built_in_tasks() -> list[str]:
+    return [*data_task_names(), "rl"]
+
+
+def _task_name(name: str) -> str:
+    """Accepts a built-in task, or one that an installed package offers."""
+    built_in = _built_in_tasks()
+    if name in built_in:
+        return name
+    if not TASK_DEFINITIONS.is_extension(name):
+        raise argparse.ArgumentTypeError(
+            f"invalid choice: {name!r} (choose from {', '.join(built_in)}, or PACKAGE:NAME)"
+        )
+    try:
+        return checked_data_task(name)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def _add_data_options(parser: argparse._ActionsContainer) -> None:

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any, Literal, Self
 
 from p2pdiloco.spec import Preset
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, settings_in
 
 END_KEYS = ("end.tokens", "end.epochs")
@@ -57,7 +58,7 @@ class DraftOptions:
 
     @property
     def is_rl(self) -> bool:
-        return bool(self.task == "rl" or self.code or self.prompts)
+        return bool(task_traits(self.task).rolls_out or self.code or self.prompts)
 
     @property
     def columns(self) -> dict[str, Any]:

@@ -74,7 +74,7 @@ export const chart = {
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation?.curve_sample_share), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
-    const mayStayEmpty = status.run.task === "script" || status.learner?.is_script || onlyServes(status);
+    const mayStayEmpty = status.run.is_script || status.learner?.is_script || onlyServes(status);
     byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
     byId("members-card").className = byId("chart-card").hidden ? "card full" : "card side";
     this.draw();

@@ -30,7 +30,7 @@ export const trial = {
   show(status) {
     const { rollouts, learning, run, overview } = status;
     const cannotGenerate = Boolean(overview && !rollouts) || onlyServes(status);
-    byId("trial-card").hidden = cannotGenerate || !run.task || ["vision", "script"].includes(run.task);
+    byId("trial-card").hidden = cannotGenerate || !run.generates_text;
     this.isServing = rollouts?.state === "serving";
     setText("trial-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
     if (!rollouts) this.model = null;
