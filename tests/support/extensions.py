@@ -5,25 +5,33 @@ import tomllib
 from pathlib import Path
 
 _PAGE = (Path(__file__).parents[2] / "docs/how-to/extending.md").read_text()
-_INTRODUCTION, *_EXAMPLES = (
-    re.findall(r"```\w+\n(.*?)```", section, re.DOTALL) for section in _PAGE.split("\n## ")
-)
-PACKAGED = [blocks for blocks in _EXAMPLES if len(blocks) == 2]
-"""The module and the spec of each example that comes from the package."""
-FORKED = [blocks for blocks in _EXAMPLES if len(blocks) != 2]
+
+
+def _blocks(language: str, text: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+_INTRODUCTION, *_SECTIONS = _PAGE.split("\n## ")
+_EXAMPLES = [(_blocks("python", section), _blocks("toml", section)[0]) for section in _SECTIONS]
+PACKAGED = [(sources, spec) for sources, spec in _EXAMPLES if sources[0].startswith("# my_")]
+"""The modules and the spec of each example that comes from the package."""
+FORKED = [(*sources, spec) for sources, spec in _EXAMPLES if (sources, spec) not in PACKAGED]
 """The module, the registry's line and the spec of each other example."""
+TASK_COMMAND = _blocks("sh", _PAGE)[0].split()[1:]
+"""The words of the command that trains with the package's task."""
 
 
-def write_example(folder: Path, source: str, spec: str) -> None:
-    """Writes the module where its first line says, and the spec under the module's name."""
-    module = folder / source.splitlines()[0].removeprefix("# ")
-    assert not module.exists()
-    module.write_text(source)
-    (folder / f"{module.stem}.toml").write_text(spec)
+def write_example(folder: Path, sources: list[str], spec: str) -> None:
+    """Writes each module where its first line says, and the spec under the first one's name."""
+    modules = [folder / source.splitlines()[0].removeprefix("# ") for source in sources]
+    for module, source in zip(modules, sources, strict=True):
+        assert not module.exists()
+        module.write_text(source)
+    (folder / f"{modules[0].stem}.toml").write_text(spec)
 
 
 def install_package(folder: Path) -> None:
-    project = tomllib.loads(_INTRODUCTION[0])["project"]
+    project = tomllib.loads(_blocks("toml", _INTRODUCTION)[0])["project"]
     name, version = project["name"], project["version"]
     info = folder / f"{name.replace('-', '_')}-{version}.dist-info"
     info.mkdir()
@@ -34,5 +42,5 @@ def install_package(folder: Path) -> None:
             for group, points in project["entry-points"].items()
         )
     )
-    for source, spec in PACKAGED:
-        write_example(folder, source, spec)
+    for sources, spec in PACKAGED:
+        write_example(folder, sources, spec)

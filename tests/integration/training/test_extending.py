@@ -1,4 +1,7 @@
-"""Each example of docs/how-to/extending.md works, from an installed package or in a fork."""
+"""Each example of docs/how-to/extending.md works, from an installed package or in a fork.
+
+`test_packaged_task.py` has the task.
+"""
 
 import json
 import os
@@ -145,10 +148,10 @@ def test_a_peer_can_name_only_an_entry_point_of_the_right_group(site: Path, name
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_the_environment_and_the_task_work_in_a_fork(tmp_path: Path) -> None:
+def test_the_environment_works_in_a_fork(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pdiloco", tmp_path / "p2pdiloco")
     for source, line, spec in FORKED:
-        write_example(tmp_path, source, spec)
+        write_example(tmp_path, [source], spec)
         file, table = tmp_path / "p2pdiloco" / "registry.py", line[: line.index("[") + 1]
         file.write_text(file.read_text().replace(f"\n{table}", f"\n{line}{table}", 1))
     subprocess.run(
