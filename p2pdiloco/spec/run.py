@@ -1,7 +1,7 @@
 """The whole run spec, and the rules that span its tables.
 
-`toml.py` reads it from TOML; `signed.py` is what travels. Without genesis weights it is a
-draft, with them a run.
+`toml.py` reads a spec from TOML, and `signed.py` has the bytes that travel. A spec is a draft until
+it has the genesis weights, and then a run. The rules of a single task are in its definition.
 """
 
 import math
@@ -33,31 +33,33 @@ DEFAULTS = "0.6"
 """The value of the key `defaults` in a new draft."""
 
 KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", DEFAULTS)
+"""The values that the key `defaults` may have."""
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
 
 MANIFEST_PROTOCOL_VERSION = 2
-"""A run with a manifest asks for it, so that older nodes tell their owners to update."""
+"""The protocol of a run with a manifest. A run asks for the lowest protocol that has all it uses,
+so that older nodes join it if they can, and else tell their users to update."""
 
 ADAPTIVE_PROTOCOL_VERSION = 3
-"""The same for a run with sparse payloads, adaptive rounds, kept steps or Muon."""
+"""The protocol of a run with sparse payloads, adaptive rounds, kept steps or Muon."""
 
 ORDERS_PROTOCOL_VERSION = 4
-"""The same for a run with admission, robust merges or an end. Only it takes the owner's orders."""
+"""The protocol of a run with admission, robust merges or an end. Older ones take no orders."""
 
 POLICY_PROTOCOL_VERSION = 5
-"""The same for an RL run that knows end tokens, or has an adapter or a task of its own."""
+"""The protocol of an RL run that knows end tokens, or has an adapter or a task of its own."""
 
 STEERING_PROTOCOL_VERSION = 6
-"""The same for a run whose rates decay towards its end, that scales its settings, or whose
+"""The protocol of a run whose rates decay towards its end, that scales its settings, or whose
 rollouts are verified with a tolerance."""
 
 INVITES_PROTOCOL_VERSION = 7
-"""The same for a run that counts its members by invite."""
+"""The protocol of a run that counts its members by invite."""
 
 COMMON_START_PROTOCOL_VERSION = 8
-"""The same for a run whose members wait for each other before their first step, or that has an
+"""The protocol of a run whose members wait for each other before their first step, or that has an
 outer EMA or the rules of 0.4."""
 
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10}
@@ -280,20 +282,22 @@ class RunSpec(Section):
 
     @property
     def needs_manifest(self) -> bool:
-        """Whether the draft asks for more than what every node of protocol 1 has by itself."""
-        built_in = DataSpec(sequence_length=self.data.sequence_length)
-        asks_more = self.task or self.model.checkpoint
-        asks_more_of_rl = self.rl and (self.rl.format or self.rl.code)
-        return bool(asks_more or asks_more_of_rl) or dict(self.data) != dict(built_in)
+        """Whether the draft needs more than the text and the models that every node has."""
+        built_in_data = DataSpec(sequence_length=self.data.sequence_length)
+        has_other_data = dict(self.data) != dict(built_in_data)
+        has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
+        return bool(self.task or self.model.checkpoint) or has_other_data or has_own_rl
 
     @property
     def task_name(self) -> str:
-        """The name of the run's task in the registry."""
+        """The name of the run's task. A draft that leaves the choice to its data counts as text."""
         if self.rl:
             return "rl"
         if self.model.module:
             return "script"
-        return self.manifest.task if self.manifest else self.task or "text"
+        if self.manifest:
+            return self.manifest.task
+        return self.task or "text"
 
     @property
     def data_format(self) -> DataFormat | None:
@@ -338,9 +342,14 @@ class RunSpec(Section):
     @property
     def step_tokens_max(self) -> int:
         """The most tokens that one inner step of an honest learner has."""
-        rows = self.rl.num_groups * self.rl.group_size if self.rl else self.inner.step_examples
-        row_tokens = self.data.sequence_length if self.traits.has_sequences else 1
-        return self.limits.max_step_tokens or rows * self.traits.num_sequences * row_tokens
+        if self.limits.max_step_tokens:
+            return self.limits.max_step_tokens
+        if self.rl:
+            num_examples = self.rl.num_groups * self.rl.group_size
+        else:
+            num_examples = self.inner.step_examples
+        sequence_tokens = self.data.sequence_length if self.traits.has_sequences else 1
+        return num_examples * self.traits.num_sequences * sequence_tokens
 
     @property
     def directions_agree(self) -> bool:
@@ -349,7 +358,7 @@ class RunSpec(Section):
 
     @property
     def needs_protocol_3(self) -> bool:
-        """Whether the draft uses something that protocol 2 does not have."""
+        """Whether the draft has sparse payloads, adaptive rounds, kept steps or Muon."""
         sync = self.sync
         is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
         uses_muon = self.inner.optimizer == "muon"
@@ -365,6 +374,7 @@ class RunSpec(Section):
         return max(self.task_definition.least_protocol, self._settings_protocol_version())
 
     def _settings_protocol_version(self) -> int:
+        """Returns the protocol that the rounds need, whatever the task."""
         if self.inner.critical_batch_size:
             return CRITICAL_BATCH_PROTOCOL_VERSION
         if self.sync.tunes_mix2:
@@ -372,11 +382,12 @@ class RunSpec(Section):
         version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
         if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
             return max(version, RULES_PROTOCOL_VERSIONS["0.5"])
-        start = self.adapter and self.adapter.start
-        has_newer_key = self.sync.wait_for or self.outer.trend_decay or start
-        if version > PROTOCOL_VERSION or not has_newer_key:
+        resumes_adapter = self.adapter and self.adapter.start
+        has_key_of_protocol_8 = self.sync.wait_for or self.outer.trend_decay or resumes_adapter
+        if version > PROTOCOL_VERSION or not has_key_of_protocol_8:
             return version
-        if self.rl and not self.features.follows_trl:  # nodes of 0.4.0 would follow it all the same
+        if self.rl and not self.features.follows_trl:
+            # In protocol 8, nodes of 0.4.0 follow TRL whatever the run's rules say.
             return RULES_PROTOCOL_VERSIONS["0.5"]
         return COMMON_START_PROTOCOL_VERSION
 
@@ -410,7 +421,8 @@ class RunSpec(Section):
 
     @property
     def steers_learners(self) -> bool:
-        """Whether the draft uses something that protocol 5 does not have."""
+        """Whether the draft has a linear schedule, autoscale or its own momentum for Muon, which
+        all need protocol 6."""
         inner = self.inner
         has_momentum = inner.muon_momentum != InnerSpec.model_fields["muon_momentum"].default
         return inner.schedule == "linear" or inner.autoscale or has_momentum
@@ -457,7 +469,7 @@ class RunSpec(Section):
         return max(version, self.rounds_protocol_version)
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
-        """Completes the draft to a run."""
+        """Returns the run that this draft becomes with these first weights."""
         version = self.protocol_version_with(genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)

@@ -13,6 +13,7 @@ from extensions import TASK_COMMAND, install_package
 from tiny_checkpoint import write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, free_port
+from benchmarks.harness.launchers import EXECUTED
 from p2pdiloco import UserError, parse_spec, read_spec_file, registry
 from p2pdiloco.errors import PeerError
 from p2pdiloco.recipes import with_defaults
@@ -157,22 +158,23 @@ def test_new_writes_the_tasks_keys_and_check_steps_with_its_loss(
 def test_two_members_train_and_export_and_a_third_lacks_the_package(
     site: Path, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The commands are executed, because a forked one would have the forkserver's packages."""
     where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0", "--no-upnp"]
     words = [*TASK_COMMAND, *where, "--wait-for", "2", "--epochs", "3"]
     with ExitStack() as stack:
-        owner = PagedDaemon(project / "owner", words)
+        owner = PagedDaemon(project / "owner", words, launcher=EXECUTED)
         stack.callback(owner.end)
         invite = owner.line_starting(PREFIX)
 
         with monkeypatch.context() as without_package:
             others = os.environ["PYTHONPATH"].split(os.pathsep)[1:]
             without_package.setenv("PYTHONPATH", os.pathsep.join(others))
-            bert = NodeProcess(project / "bert", invite)
+            bert = NodeProcess(project / "bert", invite, launcher=EXECUTED)
         stack.callback(bert.end)
         assert bert.process.wait(PATIENCE_S) == 2, bert.words()
         assert NOT_INSTALLED in bert.words() and "Traceback" not in bert.words()
 
-        anna = NodeProcess(project / "anna", invite)
+        anna = NodeProcess(project / "anna", invite, launcher=EXECUTED)
         stack.callback(anna.end)
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
         assert anna.process.wait(PATIENCE_S) == 0, anna.words()
