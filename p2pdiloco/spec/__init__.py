@@ -1,7 +1,8 @@
 """The run spec: what a run trains and how. Its tables are imported from here.
 
 `run.py` has the whole spec, whose tables derive from `section.py`. An owner writes it as the TOML
-that `toml.py` reads, and members get it as the bytes that `signed.py` verifies.
+that `toml.py` reads, and members get it as the bytes that `signed.py` verifies. `task.py` says
+how a task declares its own keys and rules.
 """
 
 from p2pdiloco.spec.data import (

@@ -442,7 +442,11 @@ def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node
     worker = Worker(part(MARKUP, 1, 2), part("!", 3, version=5), Finished(1, "stop", 2))
     node.completions.rollouts = worker
     served = view.Rollouts(state=view.RolloutState.SERVING, policy_version=5)
-    shows(page, node, replace(status(), run=replace(status().run, task="chat"), rollouts=served))
+    shows(
+        page,
+        node,
+        replace(status(), run=replace(status().run, generates_text=True), rollouts=served),
+    )
     expect(page.locator("#trial-sum")).to_have_text("version 5")
     say(page, MARKUP)
     expect(page.locator("#trial-log dd")).to_have_text([MARKUP, f"{MARKUP}!"])
@@ -458,7 +462,7 @@ def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served)
     def tell(news: NodeNews) -> None:
         reporter.owner_view.own.take(news, 0)
         shown = reporter.status()
-        shows(page, node, replace(shown, run=replace(shown.run, task="chat")))
+        shows(page, node, replace(shown, run=replace(shown.run, generates_text=True)))
 
     node.forward_to(worker := Worker(part("Hello", 1), Finished(1, "stop", 2)))
     tell(NodeNews(is_training=True))
