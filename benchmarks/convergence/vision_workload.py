@@ -27,7 +27,7 @@ VIT = ModelSpec(
         "num_hidden_layers": 2,
         "num_attention_heads": 2,
         "intermediate_size": 192,
-        "patch_size": 14,
+        "patch_size": 7,
     }
 )
 

@@ -50,6 +50,17 @@ class Cell:
 _TEXT = TextWorkload(DENSE)
 _WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
 _TEXT_1M = TextWorkload({**DENSE, **_WIDER, "num_attention_heads": 4, "num_key_value_heads": 4})
+_EXPERTS = {
+    "model_type": "qwen3_moe",
+    "num_experts": 8,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 96,
+    "norm_topk_prob": True,
+    "router_aux_loss_coef": 0.01,
+}
+_TEXT_MOE = TextWorkload({**DENSE, **_EXPERTS})
+"""The preset `tiny-moe`, shrunk as `DENSE` shrinks the preset `tiny`. It has 0.35 M parameters, of
+which a token uses as many as in the dense model."""
 _VISION = VisionWorkload(FASHION_MNIST)
 _TEXT_LADDER = {
     1: Rung(8, 1.2),
@@ -60,15 +71,18 @@ _TEXT_LADDER = {
 }
 """The best of a few batches and factors on seed 0. Their neighbours were within 0.005. That of 16
 is extrapolated."""
+_EXPERTS_LADDER = {1: Rung(8, 1.2), 2: Rung(8, 1.4), 4: Rung(8, 1.7)}
+_VISION_LADDER = {1: Rung(16, 0.5), 2: Rung(16, 0.6), 4: Rung(16, 0.7)}
 
 JOBS = {
     "text": Job(_TEXT, 614_400, LENGTH, _TEXT_LADDER),
     "short text": Job(_TEXT, 61_440, LENGTH, {k: Rung(2, 1.7) for k in (1, 2, 4)}),
     "text, 1 M": Job(_TEXT_1M, 5_120_000, LENGTH, {k: Rung(16, 1.0) for k in (2, 4)}),
-    "vision": Job(_VISION, 614_400, 4, {k: Rung(32, 1.0) for k in (1, 2, 4)}),
+    "experts": Job(_TEXT_MOE, 614_400, LENGTH, _EXPERTS_LADDER),
+    "vision": Job(_VISION, 614_400, 16, _VISION_LADDER),
 }
-"""5 tokens per parameter, and a tenth of that for the short run. The rungs of the last two jobs
-are not tuned yet."""
+"""5 tokens per parameter, and a tenth of that for the short run. The rungs of "text, 1 M" are not
+tuned. An image has 16 patches, so that four machines make under three epochs and do not overfit."""
 
 _FOUR, _UNEQUAL = (1.0,) * 4, (1.0, 3 / 50, 1 / 50, 1 / 50)
 _TREND = {
@@ -90,6 +104,7 @@ CELLS = {
     "unequal": Cell("text", _UNEQUAL, 250),
     "short": Cell("short text", _FOUR, 250),
     "1m": Cell("text, 1 M", _FOUR, 250),
+    "experts": Cell("experts", _FOUR, 250),
     "vision": Cell("vision", _FOUR, 250),
     "first-peer-at-home": Cell("text", _FOUR, 250, first_peer_is_at_home=True),
 }
