@@ -1,15 +1,16 @@
 """Formats ids, durations and untrusted text for logs, terminals and pages."""
 
 SHORT_ID_CHARS = 8
+"""The number of characters of a peer id that people see."""
 
 
 def short_id(peer: str) -> str:
-    """Returns the end of a peer id. All ids begin alike."""
+    """Returns the last characters of a peer id, because all ids have the same beginning."""
     return peer[-SHORT_ID_CHARS:]
 
 
 def printable(text: str, replacement: str = " ") -> str:
-    """Replaces the control characters, which could steer a terminal."""
+    """Replaces unprintable characters, since control characters could manipulate a terminal."""
     return "".join(c if c.isprintable() else replacement for c in text)
 
 
@@ -29,6 +30,6 @@ def duration(s: float) -> str:
 
 
 def rough_duration(s: float) -> str:
-    """Formats an estimate: rounded to the nearest unit that is shown, and at least a second."""
+    """Formats an estimated time, rounded to the smallest unit shown and to at least a second."""
     unit_s = 1 if s < 60 else 60 if s < 86400 else 3600
     return duration(max(1, unit_s * round(s / unit_s)))

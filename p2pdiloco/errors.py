@@ -1,19 +1,20 @@
-"""The error tree.
+"""The project's exceptions, and advice that several error messages share.
 
-P2PDilocoError
-├── UserError      what the person typed or wrote is wrong; shown as one sentence, exit code 2
-│   ├── DirectoryInUseError   another daemon has locked the directory
-│   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
-│   └── NotConvertibleError   a model that only llama.cpp's own converter may write as GGUF
-├── StoreError     the disk or a checkpoint on it
-├── NetworkError   the node's own network process is gone
-├── ServiceError   systemd or launchd did not do what it was asked
-├── LibraryError   a required library is missing, damaged, or of a version that does not fit
-└── PeerError      what a peer sent is wrong: refuse it, count it, continue
-    ├── UnsupportedRunError   an authentic spec that this installation cannot run
-    └── PayloadError          tensor bytes that do not decode to what was announced
+    P2PDilocoError
+    ├── UserError      the user's input is wrong; shown as one sentence, with exit code 2
+    │   ├── DirectoryInUseError   another daemon has locked the directory
+    │   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
+    │   ├── NotConvertibleError   only llama.cpp's own converter may write this model as GGUF
+    │   └── NotFiniteError        a model's logits or gradients are infinite or NaN
+    ├── StoreError     the disk, or a checkpoint on it, cannot be read or written
+    ├── NetworkError   the node's own network process has ended
+    ├── ServiceError   systemd or launchd did not do what it was asked
+    ├── LibraryError   a required library is missing, damaged, or of an unsuitable version
+    └── PeerError      a peer sent invalid data; the node refuses it, counts it and continues
+        ├── UnsupportedRunError   the spec is authentic, but this installation cannot run it
+        └── PayloadError          tensor bytes do not decode to what was announced
 
-Every message says what happened, what was expected, what was got, and what to do.
+Every message says what happened, what was expected, what was found, and what to do.
 """
 
 import shlex
@@ -23,11 +24,11 @@ from pathlib import Path
 
 
 class P2PDilocoError(Exception):
-    """The root; never raised itself."""
+    """The base class of the project's exceptions. It is never raised directly."""
 
 
 class UserError(P2PDilocoError):
-    """A configuration, invite, spec, file or argument that a person can mend."""
+    """A mistake in a configuration, invite, spec, file or argument, which the user can fix."""
 
 
 class DirectoryInUseError(UserError):
@@ -75,7 +76,7 @@ class PayloadError(PeerError):
 
 
 def one_line(error: Exception) -> str:
-    """A library's error as part of one of our messages."""
+    """Returns an exception's text as one short line, for quoting in our own messages."""
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 

@@ -1,4 +1,4 @@
-"""Tells how p2pdiloco was installed, so that an error message can advise a command that works."""
+"""Detects how p2pdiloco was installed, so that error messages suggest commands that work."""
 
 import json
 import shlex
@@ -16,7 +16,7 @@ def is_uv_tool() -> bool:
 
 
 def source() -> str:
-    """Returns the URL from which p2pdiloco was installed, or SOURCE if none is recorded."""
+    """Returns the URL from which p2pdiloco was installed, or else the placeholder "SOURCE"."""
     origin = _origin()
     url = origin.get("url", "SOURCE")
     if vcs := origin.get("vcs_info"):
@@ -30,7 +30,7 @@ def is_editable() -> bool:
 
 
 def upgrade_command(package: str) -> str:
-    """Returns the command that installs a newer version of a package than p2pdiloco admits."""
+    """Returns the command that upgrades a package, even beyond the versions that we require."""
     newer = f"{package}>{version(package)}"
     if Path(sys.prefix, "pipx_metadata.json").exists():
         # `pipx inject` refuses a version that our requirements exclude.

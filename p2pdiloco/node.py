@@ -1,9 +1,13 @@
-"""The node: one state machine from events to actions.
+"""The core of a node: a deterministic state machine that turns events into actions.
 
-    actions = node.handle(event, now)      # and again at node.deadline, with Woke
+    actions = node.handle(event, now)  # call again at node.deadline, with the event Woke
 
-`now` is a monotonic time in seconds. This file does what every run needs, and passes the rest to
-the run's strategy. Nothing here waits: every wait is a deadline or an event still to come.
+`now` is a monotonic time in seconds. `Node` handles what every run needs: membership, heartbeats,
+the owner's orders, the token ledger, and the start and end of the run. It passes everything else to
+the run's `Strategy`.
+
+The core does no I/O and never blocks. When it has to wait, it either sets a deadline or expects an
+event that answers one of its actions. The daemon and the simulator both drive it.
 """
 
 import random
@@ -43,18 +47,26 @@ from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 EVENTS_KEPT = 200
-"""The number of events kept for replay in a test; each may hold a message of 64 KiB."""
+"""The number of recent events kept, so that a test can replay them. Each may hold 64 KiB."""
 JOIN_PATIENCE_S = 5.0
-"""A joiner waits this long for the heartbeats of known members before it starts from genesis."""
+"""How long a joining node waits for other members' heartbeats before it fetches version 0."""
 FAREWELLS_MAX = 64
-"""The most peers that a node tells when it leaves, each over a connection of its own."""
+"""The most peers that a leaving node notifies, because each needs a connection of its own."""
 STOPPED = "the node was stopped before they were merged"
+"""The reason that the ledger gives for tokens that were still pending at a restart."""
 _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
+"""The events after which the learner's batch and learning rates are recomputed."""
 _ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged, events.LoopEnded)
+"""The events after which the learner's limit on tokens is recomputed."""
 
 
 class Node:
-    """The protocol core. After a restart, `chains` and `saved` are what it left on disk."""
+    """The protocol core of one node.
+
+    After a restart, the caller passes what the node had left on disk: `chains` has the merge
+    records of each fragment, `saved` is the result of `save`, and `orders` is the log of the
+    owner's orders.
+    """
 
     def __init__(
         self,
@@ -97,7 +109,7 @@ class Node:
                 self.dealer.resume(saved.get("read", ()))
 
     def handle(self, event: events.Event, now: float) -> list[Action]:
-        """Takes in one event; returns what is to be done, in order."""
+        """Handles one event, and returns the actions that the caller must carry out, in order."""
         state = self.state
         assert now >= state.now, f"time went back by {state.now - now} s"
         state.now = now
@@ -135,6 +147,7 @@ class Node:
 
     @property
     def condition(self) -> Condition:
+        """What the node is doing, as its status reports it."""
         state = self.state
         if state.gone:
             return Condition.LEFT
@@ -157,7 +170,10 @@ class Node:
 
     @property
     def is_settled(self) -> bool:
-        """Whether a settling node and its learner are up to date, so that the ledger is final."""
+        """Whether the node has settled, as `SettleAsked` requests, so that its ledger is final.
+
+        A settled node is in no round, holds the newest heads, and has given them to its learner.
+        """
         state = self.state
         return (
             state.settling
@@ -171,7 +187,7 @@ class Node:
         )
 
     def save(self) -> dict[str, Any]:
-        """Returns, as plain data, the ledger and the verdicts that must survive a restart."""
+        """Returns, as plain data, everything besides the chains that must survive a restart."""
         state = self.state
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
@@ -185,11 +201,12 @@ class Node:
         return saved | self.strategy.save() | {key: value for key, value in later.items() if value}
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
-        """Returns the records with which a donor answers FetchRecords, ascending."""
+        """Returns our records after `version`, oldest first, to answer a peer's `FetchRecords`."""
         chain = self.state.registers[fragment].chain
         return tuple(r for r in chain.records if r.version > version) if chain else ()
 
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
+        """Restores what the node had learnt about other members, such as proofs of false merges."""
         self.state.has_several_invites = bool(saved.get("several_invites"))
         self.state.end.confirmed = list(saved.get("confirmed", ()))
         self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
@@ -205,6 +222,7 @@ class Node:
             self.state.faulty[record.synchronizer] = Accusation(str(reason), proof=record.digest)
 
     def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
+        """Restores the ledger, and brings it up to date with the records on disk."""
         ledger = self.state.ledger = Ledger.load(saved["ledger"])
         for register, installed in zip(self.state.registers, saved["installed"], strict=True):
             p = register.index
@@ -214,6 +232,7 @@ class Node:
         self.strategy.ledger_restored()
 
     def _dispatch(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
+        """Passes the event to the part of the node that is responsible for it."""
         state, strategy = self.state, self.strategy
         match event:
             case events.Woke():
@@ -277,7 +296,7 @@ class Node:
         strategy.poll(beats)
 
     def _receive(self, sender: PeerId, message: Message) -> None:
-        """Handles a message. One that breaks the protocol is refused and counted."""
+        """Handles a peer's message. A message that breaks the protocol gets its sender banned."""
         state = self.state
         try:
             match message:
@@ -306,6 +325,7 @@ class Node:
             self.state.refuse(str(error))
 
     def _peers_found(self, peers: Sequence[PeerId]) -> None:
+        """Adds discovered peers to the membership. The first discovery also begins the join."""
         new = [p for p in peers if p != self.state.me and not self.state.is_revoked(p)]
         membership = self.state.membership
         for peer in new:
@@ -332,6 +352,7 @@ class Node:
         learner.learner_started(self.state)
 
     def _steps_done(self, event: events.StepsDone) -> None:
+        """Counts the learner's new steps, and announces each fragment that they have made due."""
         state = self.state
         before = [r.steps for r in state.registers]
         learner.steps_done(state, event)
@@ -345,8 +366,11 @@ class Node:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
-        """Announces that we leave. A large swarm is not told as a whole: only the members that wait
-        for us are, and a few more."""
+        """Tells the other members that this node is leaving.
+
+        In a large swarm it tells only the members that are waiting for it, and a random sample of
+        the rest.
+        """
         state, waiting = self.state, self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:
@@ -358,6 +382,7 @@ class Node:
 
 
 def strategy_of(config: NodeConfig) -> type[Strategy]:
+    """Returns the class of the strategy that the run uses."""
     if config.gossip:
         return GossipStrategy
     return HybridStrategy if config.mixes_below_quorum else QuorumStrategy

@@ -22,14 +22,14 @@ def original(owner: object, name: str) -> Any:
 
 
 def patch(owner: object, name: str, value: object) -> None:
-    """Replaces an attribute for good. Raises LibraryError if there is none to replace."""
+    """Replaces an attribute permanently. Raises LibraryError if the attribute does not exist."""
     original(owner, name)
     setattr(owner, name, value)
 
 
 @contextmanager
 def patched(owner: object, name: str, value: object) -> Iterator[None]:
-    """Replaces an attribute until the block ends. Raises LibraryError if there is none."""
+    """Replaces an attribute until the block ends. Raises LibraryError if it does not exist."""
     before = original(owner, name)
     setattr(owner, name, value)
     try:

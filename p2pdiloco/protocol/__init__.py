@@ -1,5 +1,16 @@
-"""Pure state machines: events in, actions out, time as an argument.
+"""The parts of a node's core that every strategy shares.
 
-A node handles `events.py`, answers with `actions.py`, and sends the messages of `wire.py`. Its
-parts share `config.py` and `state.py`. Read `lineage.py` next: merge records, and which chain wins.
+They are pure state machines: events come in, actions go out, and the time is an argument. A node
+handles the events of `events.py`, answers with the actions of `actions.py`, and sends its peers the
+messages of `wire.py`. All parts share the settings in `config.py` and the state in `state.py`.
+After those, read `lineage.py`, which defines merge records and decides which chain of them wins.
+
+A few conventions hold throughout the core:
+
+- `node` is the shared `CoreState`, and "we" and "our" refer to the node that runs the code.
+- A `register` is the `FragmentProgress` of one fragment, and `p` is a fragment's index.
+- A method named `beat` runs once per heartbeat period, and an argument named `beats` is true once
+  per period.
+- A node's *key* is its peer id. A run that *counts by invite* treats all keys that joined with the
+  same invite as one member.
 """

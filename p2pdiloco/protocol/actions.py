@@ -1,6 +1,7 @@
-"""The actions that a node asks its shell to carry out.
+"""The actions that the core asks its shell to carry out.
 
-Each names the event that answers it; `Send` and `Note` have no answer.
+The shell is the daemon or the simulator, and does all I/O. If an action has a result, its docstring
+names the events with which the shell answers.
 """
 
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from p2pdiloco.protocol.wire import Message
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a message, best effort: the protocol repeats what matters with the next heartbeat."""
+    """Send a message without waiting for it. What matters is repeated with later heartbeats."""
 
     peer: PeerId
     message: Message
@@ -31,11 +32,16 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class PrepareContribution:
-    """Snapshot the fragment at the learner's next step boundary on `round.version - 1`, and encode
-    it in place of any earlier contribution. Answer: ContributionPrepared or ContributionFailed.
+    """Take a snapshot of the learner's fragment, and encode it as our contribution to a round.
 
-    With `hold`, the learner then blocks until it receives the fragment. With `at_once`, its last
-    snapshot is taken, if it has one. Without a `density`, a sparse codec uses the spec's.
+    The snapshot is taken at the learner's next step boundary on version `round.version - 1`. The
+    new contribution replaces any earlier one of the fragment.
+
+    With `hold`, the learner then blocks until it receives the fragment. With `at_once`, the
+    learner's most recent snapshot is used instead, if there is one. Without a `density`, a sparse
+    codec uses the density in the spec.
+
+    Answer: ContributionPrepared or ContributionFailed.
     """
 
     round: RoundId
@@ -53,7 +59,10 @@ class DropContribution:
 
 @dataclass(frozen=True, slots=True)
 class PullContribution:
-    """Fetch and check a contribution, or take our own. Answer: ContributionPulled or PullFailed."""
+    """Download and check a peer's contribution, or take our own.
+
+    Answer: ContributionPulled or PullFailed.
+    """
 
     round: RoundId
     peer: PeerId
@@ -61,11 +70,13 @@ class PullContribution:
 
 @dataclass(frozen=True, slots=True)
 class MergeRound:
-    """Merge what was pulled, weighted by its counters, encode once, apply it. Answer: RoundMerged
-    or MergeFailed.
+    """Merge the pulled contributions, encode the result once, and apply it to the replica.
 
-    A robust run bounds the parts against each other, and clips the result to `norm_limit` unless
-    that is 0. Without an `outer_learning_rate` the spec's applies.
+    Each contribution is weighted by its steps and tokens. A robust run bounds the contributions
+    against each other, and clips the result to `norm_limit` unless that is 0. Without an
+    `outer_learning_rate`, the rate in the spec applies.
+
+    Answer: RoundMerged or MergeFailed.
     """
 
     round: RoundId
@@ -77,7 +88,9 @@ class MergeRound:
 
 @dataclass(frozen=True, slots=True)
 class ScreenContributions:
-    """Examine what was pulled, including what the merge will leave out. The round does not wait.
+    """Look for signs of faults in the pulled contributions, including those left out of the merge.
+
+    The round does not wait for the result.
 
     Answer: any number of ContributionsScreened.
     """
@@ -88,8 +101,10 @@ class ScreenContributions:
 
 @dataclass(frozen=True, slots=True)
 class AuditMerge:
-    """Fetch the record's payload and contributions, from their authors or from `donors`, and
-    recompute the merge. If it is false, keep and serve them all as proof.
+    """Recompute a merge from its contributions, and compare the result with its payload.
+
+    The inputs are fetched from their authors or from `donors`. If the merge is false, they are kept
+    and served as proof.
 
     Answer: MergeAudited or AuditFailed.
     """
@@ -100,16 +115,20 @@ class AuditMerge:
 
 @dataclass(frozen=True, slots=True)
 class DropProof:
-    """Free what was kept of the false merge whose record has this digest."""
+    """Delete the proof that was kept against the false merge whose record has this digest."""
 
     digest: str
 
 
 @dataclass(frozen=True, slots=True)
 class KeepFallback:
-    """Keep the present state of every fragment on disk until DropFallback. Meanwhile a restart
-    begins from it, and our own disk offers it to a fragment that `returns_to_fallback`.
-    Answer: FallbackKept."""
+    """Keep the current state of every fragment on disk as the *fallback*, until DropFallback.
+
+    While the fallback exists, a restart begins from it. A fragment that is reloaded from our own
+    disk also gets it, if `CoreState.returns_to_fallback` says so.
+
+    Answer: FallbackKept.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +138,7 @@ class DropFallback:
 
 @dataclass(frozen=True, slots=True)
 class ScoreModel:
-    """Measure the replica's held-out loss, always on the same batches. Answer: ModelScored."""
+    """Evaluate the replica's held-out loss, always on the same batches. Answer: ModelScored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +155,7 @@ class PauseLearner:
 
 @dataclass(frozen=True, slots=True)
 class LimitLearner:
-    """Pause the learner once it has trained this many tokens since its start; None lifts that."""
+    """Pause the learner once it has trained this many tokens since it started. None is no limit."""
 
     tokens: int | None
 
@@ -150,8 +169,10 @@ class AmendLearner:
 
 @dataclass(frozen=True, slots=True)
 class SteerLearner:
-    """From the next step on, multiply the learning rates and the batch of the spec by these. A step
-    of `batch_factor` times a step's examples counts as that many steps."""
+    """Multiply the spec's learning rates and batch size by these factors, from the next step on.
+
+    An update with `batch_factor` times the examples of one step counts as that many steps.
+    """
 
     rate_factor: float = 1.0
     batch_factor: int = 1
@@ -166,8 +187,10 @@ class DealBlocks:
 
 @dataclass(frozen=True, slots=True)
 class MergeGroup:
-    """Merge what was pulled and encode it, for the synchronizer to pull. Answer: GroupMerged or
-    MergeFailed."""
+    """Merge and encode the contributions of our group, so that the synchronizer can pull them.
+
+    Answer: GroupMerged or MergeFailed.
+    """
 
     round: RoundId
     parts: tuple[Contributor, ...]
@@ -176,14 +199,14 @@ class MergeGroup:
 
 @dataclass(frozen=True, slots=True)
 class DropRound:
-    """Free what was pulled for this round; a merge that was not committed is undone."""
+    """Free the contributions that were pulled for this round, and undo an uncommitted merge."""
 
     round: RoundId
 
 
 @dataclass(frozen=True, slots=True)
 class CommitRecord:
-    """Keep the record of our own merge with its payload; it is served from now on."""
+    """Store the record of our own merge with its payload, and serve both from now on."""
 
     record: Record
 
@@ -201,8 +224,11 @@ class FetchRecords:
 class CatchUp:
     """Load `snapshot` if there is one, then apply the merges of `records` in order.
 
-    The bytes come from our own disk or from `donors`. `vouching` are the known records up to the
-    snapshot's own. Answer: StateReached for the snapshot and each record, until any CatchUpFailed.
+    The bytes come from our own disk or from `donors`. `vouching` holds the known records up to the
+    snapshot's version.
+
+    Answer: StateReached for the snapshot and for each record, or CatchUpFailed at the first
+    failure.
     """
 
     fragment: int
@@ -211,26 +237,35 @@ class CatchUp:
     records: tuple[Record, ...]
     donors: tuple[PeerId, ...]
     rolls_back: bool = False
-    """Whether our lineage is being reverted, so that it must not return after a restart."""
+    """Whether this is a revert, so that the old lineage must not come back after a restart."""
     stream_s: float = 0.0
-    """If set, the one merge is first streamed from the first donor, for at most this long, and is
-    served to others meanwhile. That donor may not have checked its bytes, so it gets no blame."""
+    """If not 0, the time allowed for streaming the single merge from the first donor.
+
+    The bytes are served to other nodes while they arrive. The donor may not have checked them yet
+    either, so it is not blamed if they are wrong.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SkipInstall:
-    """Leave the learner on the version before our state. Until the next InstallFragment, its work
-    is offered as if it had been done on our state. No answer."""
+    """Leave the learner on the version before the replica's, without giving it the new merge.
+
+    Until the next InstallFragment, the learner's work is offered as if it had been done on the
+    replica's version. There is no answer.
+    """
 
     fragment: int
 
 
 @dataclass(frozen=True, slots=True)
 class InstallFragment:
-    """Give the learner our state of this version. Answer: FragmentInstalled (or LearnerStopped).
+    """Give the learner the replica's state of this version.
 
-    The learner adds `keep` times what it has learnt since the last snapshot that was offered; if
-    none was, since it received the version before. `progress` is the run's step, if it has one.
+    The learner adds `keep` times what it has learnt since the last snapshot that was offered to a
+    round. If none was offered, it counts from when it received the previous version. `progress` is
+    the run's step count, if the learning rates follow one.
+
+    Answer: FragmentInstalled, or LearnerStopped.
     """
 
     fragment: int
@@ -241,8 +276,10 @@ class InstallFragment:
 
 @dataclass(frozen=True, slots=True)
 class OpenMix:
-    """Serve our parameters at the start of this round to these partners only, and drop those of
-    earlier rounds."""
+    """Serve our parameters from the start of this gossip round, to these partners only.
+
+    The parameters of earlier rounds are dropped.
+    """
 
     mix: MixId
     partners: tuple[PeerId, ...]
@@ -260,8 +297,10 @@ class FetchMix:
 
 @dataclass(frozen=True, slots=True)
 class CutRound:
-    """Block the learner after its current step, and serve its outer gradient of this round to these
-    partners. Answer: RoundCut or RoundUnfinished."""
+    """Block the learner after its current step, and serve its outer gradient to these partners.
+
+    Answer: RoundCut or RoundUnfinished.
+    """
 
     fragment: int
     round: int
@@ -270,10 +309,13 @@ class CutRound:
 
 @dataclass(frozen=True, slots=True)
 class FinishRound:
-    """Take the outer step. Our start is mixed with the partners' in `starts`, and our outer
-    gradient with theirs in `outers`, if there is a Mix2. The learner continues from the result.
+    """Take the outer step of a gossip round, and let the learner continue from the result.
 
-    Answer: FragmentInstalled and RoundFinished, both of `version`; or RoundUnfinished.
+    Our parameters from the start of the round are mixed with the partners' by the weights in
+    `starts`. If the run has a second mix (Mix2), our outer gradient is mixed with theirs by the
+    weights in `outers`.
+
+    Answer: FragmentInstalled and RoundFinished, both for `version`; or RoundUnfinished.
     """
 
     fragment: int
@@ -282,16 +324,23 @@ class FinishRound:
     starts: Row
     outers: Row | None
     outer_learning_rate: float | None = None
-    """The amended rate; None is the spec's."""
+    """The rate from the owner's amendment, or None for the rate in the spec."""
     is_last: bool = False
-    """Whether to take the mean of our state and those of `starts` instead, as they were swapped in
-    the part `local`. No FragmentInstalled follows then."""
+    """Whether this is the run's last mix, which takes no outer step.
+
+    It averages our state with those of the partners in `starts`, which were exchanged as the part
+    "local". No FragmentInstalled follows.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class TakeValues:
-    """Copy the learner's values of the fragment, trained from `version`, for these partners to
-    fetch. Answer: ValuesTaken or ValuesLost."""
+    """Copy the learner's values of the fragment, so that these partners can fetch them.
+
+    The learner must have trained them from `version`.
+
+    Answer: ValuesTaken or ValuesLost.
+    """
 
     fragment: int
     round: int
@@ -301,8 +350,12 @@ class TakeValues:
 
 @dataclass(frozen=True, slots=True)
 class BlendValues:
-    """Have the learner add the partners' weighted differences to its values, and keep its counters.
-    Answer: ValuesBlended or ValuesLost."""
+    """Have the learner add the weighted differences between the partners' values and its own.
+
+    The learner keeps its counts of steps and tokens.
+
+    Answer: ValuesBlended or ValuesLost.
+    """
 
     fragment: int
     round: int

@@ -1,9 +1,11 @@
 """Limits the learner to its share of the tokens that the run has left.
 
-A run ends by its merged tokens, and a fast learner can train a short run several times over while
-one merge is under way. So it *rests* once it has used its share. Its work is then merged at once,
-and if that falls short of the end, the rest is shared out again. The learner counts for itself,
-since it reports only a few times a second.
+A run ends when enough tokens have been merged, but a fast learner could train a short run several
+times over while a single merge is under way. The learner therefore *rests* once it has trained its
+share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
+shared out again.
+
+The learner enforces the limit itself, because it reports its steps only a few times a second.
 """
 
 import math
@@ -13,23 +15,27 @@ from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.state import CoreState
 
 SURPLUS = 1 / 32
-"""The share by which the allowances together exceed the run, so that one merge usually reaches the
-end. The learners of a long run get there before they rest."""
+"""The fraction by which all shares together exceed the run's tokens.
+
+With this surplus, one merge usually reaches the end, and the learners of a long run get there
+before they have to rest.
+"""
 REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
 """If nothing is merged for this long and this many periods, the learner continues without a limit,
-where a synchronizer of 0.3.0 or a partner in gossip may be waiting for its steps."""
+where a synchronizer of 0.3.0 or a partner in gossip may be waiting for its steps.
+"""
 
 
 class Allowance:
-    """Sets the learner's limit on tokens, and marks it as resting once it has reached that."""
+    """Sets the learner's limit on tokens, and marks the learner as resting when it reaches it."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
         self._node, self._progress = node, progress
         self._num_tokens = 0
-        """The tokens that the running learner has trained."""
+        """The tokens that the current learner process has trained."""
         self._limit: int | None = None
         self._rest = (-1, 0.0)
-        """The merged tokens at which the learner last began to rest, and when."""
+        """The run's merged tokens when the learner last began to rest, and the time of that."""
 
     def learner_started(self) -> None:
         self._num_tokens, self._limit = 0, None
@@ -38,7 +44,7 @@ class Allowance:
         self._num_tokens += tokens
 
     def update(self) -> bool:
-        """Tells the learner what has changed. Returns whether it has begun or ceased to rest."""
+        """Sends the learner its new limit, and returns whether it has begun or stopped resting."""
         node, left = self._node, self._tokens_left()
         limit = None if left is None else self._num_tokens + left
         if node.learner_alive and limit != self._limit:
@@ -53,6 +59,7 @@ class Allowance:
         return learner.is_resting != was_resting
 
     def _tokens_left(self) -> int | None:
+        """Returns how many more tokens the learner may train, or None if it has no limit."""
         node = self._node
         if node.cannot_help and node.learner_alive:
             return 0
@@ -64,6 +71,7 @@ class Allowance:
         return left if left or self._may_rest() else None
 
     def _may_rest(self) -> bool:
+        """Returns whether the learner may go on resting, or has waited too long for a merge."""
         node, merged = self._node, self._progress.tokens_merged
         if self._rest[0] != merged or self._progress.merges_when_resting or node.lacks_quorum:
             self._rest = merged, node.now

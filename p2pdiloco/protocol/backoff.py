@@ -3,18 +3,19 @@
 from p2pdiloco.protocol.ids import PeerId
 
 PAUSES_MAX = 1024
-"""Beyond this many peers, the one whose backoff ends first is forgotten."""
+"""The most peers tracked. Beyond that, the peer whose pause ends first is forgotten."""
 FORGIVEN_AFTER_S = 3600.0
 """A peer's failure count is reset this long after its backoff has ended."""
 
 
 class Backoff:
-    """Keeps a pause for each peer: `first_s` at first, then doubled each time up to `longest_s`."""
+    """Tracks a pause for each peer, which starts at `first_s` and doubles up to `longest_s`."""
 
     def __init__(self, first_s: float, longest_s: float):
         self.first_s = first_s
         self.longest_s = longest_s
         self._pauses: dict[PeerId, tuple[int, float]] = {}
+        """For each peer, its number of consecutive pauses and when the last one ends."""
 
     def __len__(self) -> int:
         return len(self._pauses)
@@ -33,6 +34,7 @@ class Backoff:
         return pause_s
 
     def over(self, peer: PeerId, now: float) -> bool:
+        """Returns whether the peer's pause has ended, or it never had one."""
         return self._pauses.get(peer, (0, now))[1] <= now
 
     def count(self, peer: PeerId) -> int:
@@ -40,9 +42,10 @@ class Backoff:
         return self._pauses.get(peer, (0, 0.0))[0]
 
     def forgive(self, peer: PeerId) -> None:
+        """Ends the peer's pause, and resets its count of failures."""
         self._pauses.pop(peer, None)
 
 
 def backoff_s(first_s: float, failures: int, longest_s: float) -> float:
-    """Returns the wait after so many failures in a row (at least one)."""
+    """Returns the wait after this many consecutive failures, which must be at least one."""
     return min(first_s * 2.0 ** min(failures - 1, 32), longest_s)

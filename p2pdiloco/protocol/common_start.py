@@ -1,7 +1,7 @@
-"""Holds the learner before its first step, until enough members are ready.
+"""Holds the learner before its first step, until enough members are ready (`sync.wait_for`).
 
-Each node decides for itself, and one that has started releases all that hear it. So a member can
-start a run early, as it could by training alone, but cannot hold it up.
+Each node decides for itself, and stops waiting when it hears from a node that has started. A faulty
+member can therefore start a run early, as it could by training alone, but cannot delay it.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX, Member
 from p2pdiloco.protocol.state import CoreState
 
 NAMES_SHOWN = 6
-"""The most names in the sentence, so that it fits a terminal; the page lists all members."""
+"""The most names in one list, so that it fits a terminal. The status page lists all members."""
 
 
 class CommonStart:
@@ -24,7 +24,7 @@ class CommonStart:
         self._was_loaded = False
 
     def update(self, beats: bool) -> bool:
-        """Ends the wait if it may. Returns whether there is news for the other members."""
+        """Ends the wait if the run may start, and returns whether to send a heartbeat now."""
         node = self._node
         if not node.awaits_start:
             return False
@@ -43,6 +43,7 @@ class CommonStart:
         return is_news
 
     def _reason_to_start(self) -> str | None:
+        """Returns why the wait is over, or None if it goes on."""
         node, num = self._node, self._node.config.wait_for
         if node.is_ending or (node.orders and node.orders.has_start):
             return "the owner has ordered it"
@@ -54,7 +55,7 @@ class CommonStart:
         return "the run has started" if has_begun else None
 
     def _sentence(self) -> str:
-        """Describes who is waited for; empty while this node is not ready itself."""
+        """Describes whom the run is waiting for. Returns "" while this node is still loading."""
         node, num = self._node, self._node.config.wait_for
         if not (node.is_loaded or node.config.is_observer):
             return ""
@@ -83,6 +84,7 @@ def _are(names: Sequence[str]) -> str:
 
 
 def name_list(names: Sequence[str]) -> str:
+    """Joins sorted names as in "Anna, Ben and Carla", ending a long list with "and 3 more"."""
     shown = sorted(names)[:NAMES_SHOWN]
     *first, last = [*shown, f"{len(names) - len(shown)} more"] if names[NAMES_SHOWN:] else shown
     return f"{', '.join(first)} and {last}" if first else last

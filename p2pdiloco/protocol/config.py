@@ -17,17 +17,23 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 
 @dataclass(frozen=True, kw_only=True)
 class NodeConfig:
-    """Settings, most of them from the run spec; see `config_from_spec`.
-    `genesis_digests` identify version 0 of each fragment, and `incarnation` grows at each start."""
+    """The settings of one node.
+
+    `strategies.settings.config_from_spec` derives most from the spec.
+    """
 
     run_id: str
     me: PeerId
     name: str
     incarnation: int
+    """A number that grows each time the node starts."""
     genesis_digests: tuple[str, ...]
+    """The digest of version 0 of each fragment, which holds the initial weights."""
     genesis_donors: tuple[PeerId, ...]
+    """The peers that serve version 0. The first of them is the bootstrap peer."""
     times: SyncTimes
     term_merges: int
+    """The number of consecutive versions of a fragment that one elected synchronizer makes."""
     pacing: str = "fixed"
     pacing_tokens: int = TOKENS_FULL
     contributors_max: int = CONTRIBUTORS_MAX
@@ -36,23 +42,25 @@ class NodeConfig:
     mixes_below_quorum: bool = False
     """Whether learners gossip while the swarm is too small to merge."""
     blocks: bool = False
-    """Whether learners block from snapshot to merge, which waits for all (synchronous DiLoCo)."""
+    """Whether learners block until each merge, which waits for them all (synchronous DiLoCo)."""
 
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
     protocol_version: int = PROTOCOL_VERSION
     adaptive: Payloads | None = None
-    """The payloads' sizes, if rounds follow the links and step times. `times` are then minimums."""
+    """The payloads' sizes, if rounds adapt to links and step times. `times` then holds minimums."""
     keep_in_flight: float = 0.0
+    """The share that a learner keeps of the work it does while a merge is under way."""
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
     is_robust: bool = False
+    """Whether contributions are signed, screened and bounded, and merges are audited."""
     by_invite: bool = False
-    """Whether all keys of an invite are one member, whose unwitnessed work the others check."""
+    """Whether all keys of an invite count as one member, and unwitnessed work is checked."""
     has_held_out: bool = True
-    """Whether there is a loss to check unwitnessed work by."""
+    """Whether the run has a held-out loss, by which unwitnessed work can be checked."""
     shares_data: bool = True
-    """Whether all members have the same data. Otherwise each evaluates the model on its own."""
+    """Whether all members have the same data. Otherwise each evaluates on its own data."""
     owner: str = ""
     """The owner's public key, in hex."""
     deck: Deck | None = None
@@ -62,28 +70,31 @@ class NodeConfig:
     wait_for: int = 0
     """The nodes that must be ready before any takes its first step."""
     end_tokens: int | None = None
+    """The merged tokens at which the spec ends the run, or None if it has no end."""
     decays: bool = False
     """Whether the learning rates fall to zero at the run's end."""
     autoscales: bool = False
     """Whether batch, rates and outer step follow the plan and the number of members."""
     scales_outer_only: bool = False
-    """Whether the inner rates are exempt from following the number of members."""
+    """Whether only the outer step grows with the number of members, and the inner rates do not."""
     batch_steps: int = 1
-    """The steps into which the spec's batch is divided."""
+    """The number of inner steps into which the spec's batch is divided."""
     critical_steps: int = 0
-    """The steps of its critical batch, if it has one."""
+    """The run's critical batch size in inner steps, or 0 if it has none."""
     pretrains: bool = False
-    """Whether the run trains a new language model. Its rates alone are tuned for long runs."""
+    """Whether the run trains a new language model. Only such runs have rates tuned for length."""
     wants_credit: bool = False
+    """Whether this member agrees to have its name listed in the model card."""
     credential: Credential | None = None
     """This node's credential, which a run that counts by invite needs."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
     machine: int = 0
-    """A tag that the nodes of one machine share; with 0 a node is a machine of its own."""
+    """A tag that all nodes on one machine share. With 0, the node shares its machine with none."""
 
     @property
     def divides_batch(self) -> bool:
+        """Whether an update may use only a part of the spec's batch."""
         return self.autoscales and self.batch_steps > 1
 
     @property
@@ -92,6 +103,7 @@ class NodeConfig:
 
     @property
     def fills_links(self) -> bool:
+        """Whether the plan sizes the rounds to fill the uplinks; see `planning/link_budget.py`."""
         return self.autoscales or (self.features.always_fills_links and not self.rolls_out)
 
     @property

@@ -1,9 +1,10 @@
-"""Ties a node's key to the invite that it has joined with.
+"""Ties a node's key to the invite with which it joined.
 
     the owner signs    a grant:        run, the invite's public key, expiry
     the invite signs   a credential:   run, the joiner's peer id
 
-Both are public, and anybody can check them. Expiry and revocation are left to the gate.
+Both are public, and anybody can check their signatures. Expiry and revocation are checked by the
+gate, which admits peers before their requests reach the core.
 """
 
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from p2pdiloco.protocol.ids import PeerText
 from p2pdiloco.protocol.orders import InviteKey
 
 NEVER = 2**36 - 1
-"""The expiry of the grants for the owner's own nodes, and of no others; in the year 4147."""
+"""An expiry in the year 4147. Only the grants for the owner's own nodes have it."""
 
 Time = Annotated[int, Field(ge=0, le=NEVER)]
 """Seconds since 1970."""
@@ -46,12 +47,15 @@ class Credential(NamedTuple):
 
     @property
     def is_owners(self) -> bool:
-        """Whether it is the bootstrap peer's, or that of the node which `train` runs beside it."""
+        """Whether this belongs to the bootstrap peer, or to the node that `train` starts."""
         return self.grant.expires_at == NEVER
 
 
 def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWithKey) -> bool:
-    """Whether the owner, a public key in hex, has granted the invite that has signed it."""
+    """Returns whether the owner has signed the grant, and the invite has signed the credential.
+
+    `owner` is the owner's public key in hex.
+    """
     peer, grant, signature = credential
     granted = grant_bytes(run_id, grant.invite, grant.expires_at)
     return verify(owner, granted, grant.signature) and verify(

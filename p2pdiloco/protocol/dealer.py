@@ -1,16 +1,18 @@
-"""Assigns the training data to members, so that an epoch shows each example once.
+"""Divides the training data among the members, so that an epoch uses each example once.
 
-Nobody is in charge. A member reads on from a random free place in the `Deck` until it meets blocks
-that another has read or claimed, and then takes another free place of the earliest epoch that has
-one. Members are thus far apart for most of an epoch, late news costs little, and each needs only
-the shards that it reads. What has been read is a grow-only set that spreads with the heartbeats. Of
-two claims on the same blocks, that of the smaller peer id holds.
+There is no coordinator. The `Deck` numbers the data in blocks. A member starts at a random free
+block and reads on until it meets blocks that another member has read or *claimed*. It then jumps to
+another free place in the earliest epoch that still has one. Members are thus far apart for most of
+an epoch, so late news costs little, and each needs only the shards that it reads.
 
-A member also says what it has read and not yet merged. If it leaves, the others share that out.
+The blocks that have been read form a grow-only set, which spreads with the heartbeats. If two
+members claim the same blocks, the one with the smaller peer id keeps them. A member also reports
+the blocks that it has read but not yet merged. If it leaves, the others divide those among
+themselves.
 
-Nothing here can be verified. A lie hides blocks, or has them read once more. It cannot keep the
-swarm on a few blocks: reports of epochs that the merged tokens do not justify are ignored, and in
-those epochs each member reads all blocks by itself.
+None of these reports can be verified, so a lie can hide blocks or have them read once more. It
+cannot confine the swarm to a few blocks, however. Reports about epochs that the merged tokens do
+not justify are ignored, and in those epochs each member reads all blocks by itself.
 """
 
 from collections import deque
@@ -27,57 +29,73 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import READING_SPANS_MAX, Reading
 
 AHEAD_S = 20.0
-"""A member claims what it reads in this time: several heartbeats, and the download of a shard."""
+"""A member claims what it reads in this time: several heartbeats, and a shard's download."""
 AHEAD_EPOCHS_MAX = 0.25
-"""All claims together cover at most this much of an epoch, so that a short one is shared too."""
+"""All claims together cover at most this share of an epoch, so that a short one is shared too."""
 AHEAD_STEPS_MIN = 2
-"""The fewest steps that a claim covers: the learner draws a batch before it reports the last."""
+"""The fewest steps that a claim covers.
+
+The learner draws a batch before it reports the last one.
+"""
 GONE_S = 30.0
 """A silent member may still merge its work, so that is reassigned only after this long."""
 NEWS_BEATS = STRETCH_MAX + 1
-"""Blocks that were read are news for this many heartbeats, since a slow link skips some."""
+"""Newly read blocks are reported in this many heartbeats, because a slow link skips some."""
 SPANS_MAX = 512
-"""The most spans in the set of read blocks. Each reader adds about one. Beyond this, the smallest
-gaps count as read."""
+"""The most spans in the set of read blocks, to which each reader adds about one.
+
+Beyond this number, the smallest gaps are counted as read.
+"""
 OWN_SPANS_MAX = 32
-"""The most spans of a claim, of the unmerged blocks, and of those that are taken over."""
+"""The most spans in our claim, in our unmerged blocks, and in the blocks to be read again."""
 
 
 class Dealer:
+    """Chooses the blocks that this node's learner reads, from what the other members report."""
+
     def __init__(self, node: CoreState, deck: Deck, progress: Progress) -> None:
         self._node, self._deck, self._progress = node, deck, progress
         self._read = Spans()
+        """The blocks that any member is known to have read."""
         self._begun: list[Span] = []
         """The blocks that the learner has read last, in order."""
         self._unmerged: list[Span] = []
+        """The blocks that our learner has read, and whose tokens are not merged yet."""
         self._claim: list[Span] = []
+        """The blocks that our learner reads next."""
         self._again: list[Span] = []
         """Blocks that were read but not merged, and that this learner is to read first."""
         self._dealt_again = Spans()
+        """The blocks of departed members that have been divided among the others already."""
         self._others: dict[PeerId, tuple[int, Reading]] = {}
-        """The incarnation and the report of the members that were heard last."""
+        """The incarnation and the last report of each recently heard member."""
         self._next: int | None = None
         """The block after the learner's last one."""
         self._news = deque([Spans()], maxlen=NEWS_BEATS)
         """The blocks that were read in each recent heartbeat period, the newest first."""
         self._step_blocks = 1
+        """The number of blocks in the learner's last report."""
         self._dealt: list[Span] = []
+        """The assignment that the learner was last given."""
 
     def save(self) -> list[int]:
-        """Returns the read blocks to save, without the unmerged ones, which a restart loses."""
+        """Returns the read blocks to save.
+
+        Unmerged blocks are left out, as a restart loses them.
+        """
         return list(flattened(Spans(self._unmerged).outside(self._read)))
 
     def resume(self, saved: Sequence[int]) -> None:
         self._read = Spans(unflattened([max(0, int(number)) for number in saved]))
 
     def learner_started(self) -> None:
-        """Records a new learner: the previous one's unmerged work is lost."""
+        """Gives a new learner its blocks, starting with those whose work the last one lost."""
         self._again = [*self._unmerged, *self._again][:OWN_SPANS_MAX]
         self._begun, self._unmerged, self._dealt = [], [], []
         self._deal(is_starting=True)
 
     def blocks_read(self, spans: Sequence[Span]) -> None:
-        """Takes the blocks that the learner has begun since its last report."""
+        """Records the blocks that the learner has begun, and extends its claim if that runs low."""
         for span in spans:
             self._read.add(span)
             self._news[0].add(span)
@@ -91,7 +109,7 @@ class Dealer:
             self._deal()
 
     def heard(self, sender: PeerId) -> None:
-        """Merges the sender's report of its blocks into ours, and gives way to its claim."""
+        """Takes in the sender's report, and gives up blocks to which it has a better claim."""
         member = self._node.membership.members.get(sender)
         if not (member and (heartbeat := member.heartbeat) and self._node.cooled_down(sender)):
             return
@@ -112,7 +130,7 @@ class Dealer:
             self._deal()
 
     def beat(self) -> None:
-        """Brings the claim and `node.reading` up to date; once per heartbeat period."""
+        """Updates our claim and our report, `node.reading`. Call it once per heartbeat period."""
         node = self._node
         for peer, (_, reading) in list(self._others.items()):
             if self._is_gone(peer):
@@ -127,6 +145,7 @@ class Dealer:
         self._news.appendleft(Spans())
 
     def _deal(self, is_starting: bool = False) -> None:
+        """Resizes our claim, and sends the learner its assignment if that has changed."""
         node, taken = self._node, Spans(self._read)
         if (node.learner_alive or is_starting) and not node.is_ending:
             for peer, (_, reading) in self._others.items():
@@ -143,6 +162,7 @@ class Dealer:
             self._claim = []
 
     def _fit_claim(self, taken: Spans, num_wanted: int) -> None:
+        """Grows our claim to `num_wanted` blocks, or cuts it to twice that. Adds it to `taken`."""
         num_wanted = max(1, num_wanted)
         self._claim = sliced(self._claim, 0, 2 * num_wanted)[:OWN_SPANS_MAX]
         for span in self._claim:
@@ -173,9 +193,12 @@ class Dealer:
         return rng.randint(start + num_blocks, stop - num_blocks), stop
 
     def _report(self) -> None:
-        """Builds the report for heartbeats. News is repeated with all that adjoins it, so that a
-        lost heartbeat leaves no hole. One random span goes along, for newcomers and for members
-        that do not hear the reader."""
+        """Builds the report that our heartbeats carry.
+
+        Newly read blocks are reported with the whole span around them, so that a lost heartbeat
+        leaves no hole. One random span is added, for newcomers and for members that do not hear its
+        reader directly.
+        """
         node, read, most = self._node, self._read, READING_SPANS_MAX
         claim, unmerged = [] if self._next is None else self._claim[:most], self._unmerged[-most:]
         news = [read.around(start) for spans in self._news for start, _ in spans]
@@ -184,7 +207,7 @@ class Dealer:
         node.reading = Reading(*map(flattened, (claim, unmerged, told))) if claim or read else None
 
     def _take_over(self, leaver: PeerId, reading: Reading) -> None:
-        """Takes a share of the leaver's unmerged blocks that follows this learner's speed."""
+        """Takes over a part of a departed member's unmerged blocks, in proportion to our speed."""
         speeds = self._speeds()
         speeds.pop(leaver, None)
         if not speeds.get(self._node.me):
@@ -206,13 +229,16 @@ class Dealer:
         return not (member and member.alive(self._node.now - GONE_S * membership.slowness))
 
     def _credible(self, numbers: Sequence[int]) -> Iterable[Span]:
-        """Returns the reported spans, cut to what is plausible: honest members are ahead of the
-        merged tokens only by their lost and pending work."""
+        """Returns the reported spans, cut off where they become implausible.
+
+        Honest members are ahead of the merged tokens only by their lost and pending work.
+        """
         deck = self._deck
         limit = 2 * (self._progress.tokens_merged // deck.epoch_tokens + 1) * deck.epoch_blocks
         return [(start, min(stop, limit)) for start, stop in unflattened(numbers)]
 
     def _num_wanted(self) -> int:
+        """Returns how many blocks the learner should have ahead of it."""
         node, deck, speeds = self._node, self._deck, self._speeds()
         share = speeds[node.me] / (sum(speeds.values()) or 1.0)
         in_time = deck.blocks_of(speeds[node.me] * AHEAD_S * node.membership.slowness)
@@ -226,7 +252,7 @@ class Dealer:
         return self._deck.blocks_of(max(num + sum(carried.values()) for num, carried in fragments))
 
     def _speeds(self) -> dict[PeerId, float]:
-        """Returns the speeds of the members that read assigned blocks; attached scripts do not."""
+        """Returns the speed of each member that reads assigned blocks. Attached scripts do not."""
         node = self._node
         heard = node.membership.ready(node.now)
         speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}

@@ -1,20 +1,28 @@
-"""The order of the data that all members share, as endless numbered blocks.
+"""The order of the training data that all members share, as an endless run of numbered blocks.
 
-Each epoch has all shards in turn, and each shard is shuffled and cut into `SHARD_BLOCKS` equal
-blocks. Numbers thus mean the same on every node, although only a node that holds a shard knows how
-many examples it has.
+Each epoch passes through all shards in turn. Each shard is shuffled and cut into `SHARD_BLOCKS`
+equal blocks. A block's number therefore means the same on every node, although only a node that
+holds the shard knows how many examples it has. `dealer.py` assigns the blocks to members.
 """
 
 from dataclasses import dataclass
 
 SHARD_BLOCKS = 4096
-"""The blocks of a shard: about 500 tokens each in a full one, and some empty in a small one."""
+"""The blocks per shard.
+
+In a full shard each has about 500 tokens; in a small one some are empty.
+"""
 BEGUN_KEPT = 64
-"""The number of its last spans that a learner skips in a new assignment, which may be older."""
+"""The number of recently begun spans that a learner remembers.
+
+It skips them in a new assignment, which may have been made before it reported them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Deck:
+    """The size of the run's data, and the shard at which this node begins."""
+
     num_shards: int
     epoch_tokens: int
     first_shard: int = 0

@@ -1,6 +1,7 @@
-"""The stages in which a node ends a run, and every transition between them.
+"""The stages through which a node ends a run, and every transition between them.
 
-`ending.py` observes the causes. ARCHITECTURE.md draws this table, and a test compares the two.
+`ending.py` detects the causes and makes the transitions. ARCHITECTURE.md shows the same table, and
+a test compares the two.
 """
 
 from collections.abc import Mapping
@@ -8,6 +9,8 @@ from enum import Enum, auto
 
 
 class EndStage(Enum):
+    """How far a node has come in ending the run."""
+
     TRAINING = auto()
     MERGING = auto()
     """The learner has stopped, and its last work is being merged."""
@@ -20,10 +23,12 @@ class EndStage(Enum):
 
 
 class EndCause(Enum):
+    """The reason for a transition from one `EndStage` to another."""
+
     REACHED = auto()
     """The model has the run's tokens, or the owner has ordered the end."""
     REOPENED = auto()
-    """Neither holds any more."""
+    """The run is no longer at its end, as after an amendment or a rollback."""
     WORK_LEFT = auto()
     """A round, an audit or a trial is still open, or a learner has unmerged steps."""
     BEHIND = auto()

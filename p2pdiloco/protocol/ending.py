@@ -1,9 +1,11 @@
-"""Ends a run: stop the learner, merge the last work, wait until all agree.
+"""Ends a run: stops the learner, lets the last work be merged, and waits until the nodes agree.
 
-Whether the run is at its end follows from the orders and the progress alone, so an amendment or a
-rollback can take it up again. A model is *confirmed* once a node of another machine was seen to end
-with it, and `finality.py` says when it is *final*. The bootstrap peer then seals the model; see
-`seal.py`.
+Whether the run is at its end depends only on the owner's orders and the merged tokens, so an
+amendment or a rollback can resume it. `end_stages.py` lists the stages.
+
+A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
+another machine was. `finality.py` says when that makes it *final*. The bootstrap peer then seals
+the model; see `seal.py`.
 """
 
 from typing import Protocol
@@ -19,17 +21,17 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat
 
 WITNESSES_MAX = 16
-"""The number of members, heard last, with which a node compares its final model."""
+"""A node compares its final model with those of this many members, the most recently heard."""
 LINGER_HEARTBEATS = 3
-"""Agreement must last this long, so that the others see it too."""
+"""Agreement must last for this many heartbeats, so that the other nodes see it too."""
 ABSENT_S = 30.0
-"""A member that falls silent is waited for this long, so that a short outage leaves none behind."""
+"""How long a silent member is still waited for, so that a short outage leaves nobody behind."""
 STRAGGLERS_S = 120.0
-"""Members that lack the final model are served for this long."""
+"""How long a node keeps serving the final model to members that do not have it yet."""
 ALONE_S = 45.0
-"""A node that has heard nobody confirm its model looks for this long for a newer one."""
+"""How long a node whose model is not final keeps looking for a node with a newer one."""
 MISSING_S = 3600.0
-"""The owner's machine waits this long for missing partners: time to ask a friend to come back."""
+"""How long the owner's machine waits for missing partners: enough to ask a friend to come back."""
 
 _EXPLANATIONS = {
     EndStage.TRAINING: "",
@@ -39,7 +41,7 @@ _EXPLANATIONS = {
 
 
 class Progress(Protocol):
-    """The run's progress, as its strategy knows it."""
+    """The part of `Strategy` that reports the run's progress. Its members are documented there."""
 
     @property
     def tokens_merged(self) -> int: ...
@@ -54,7 +56,10 @@ class Progress(Protocol):
 
 
 class Ending:
-    """Ends the run. `explanation` says what the end is waiting for, or how it went."""
+    """Moves a node through the stages of the end of a run.
+
+    `explanation` tells the user what the end is waiting for, or how it went.
+    """
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
         self.node = node
@@ -89,8 +94,11 @@ class Ending:
         )
 
     def partners_to_save(self) -> list[list[str | int]]:
-        """Returns the partners that a restart is to wait for. A model that has become final without
-        them waits for nobody, or a member that came late would undo that."""
+        """Returns the partners for which the node must wait after a restart.
+
+        If the model has become final without its partners, none are saved. Otherwise a member that
+        returned late could make the model provisional again.
+        """
         is_settled = self.is_final and (self.is_finished or self.node.end.sealed_by)
         return [] if is_settled and not self.is_confirmed else self.partners.save()
 
@@ -113,7 +121,7 @@ class Ending:
             node.end.forget_agreement()
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Follows the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
+        """Accepts the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
         node = self.node
         if not node.is_ending:
             return
@@ -123,7 +131,7 @@ class Ending:
             self._move(EndCause.BEHIND)
 
     def beat(self) -> None:
-        """Checks whether the node is finished; once per heartbeat period."""
+        """Advances the end of the run by one heartbeat period."""
         node = self.node
         self.partners.beat()
         has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
@@ -147,7 +155,7 @@ class Ending:
             self._await_agreement()
 
     def _obstacle(self) -> EndCause | None:
-        """Returns what keeps the node from ending with the model that it holds."""
+        """Returns what keeps the node from ending with its current model, if anything does."""
         node = self.node
         if not node.has_whole_model:
             return EndCause.BEHIND
@@ -174,6 +182,7 @@ class Ending:
         return end is not None and self._progress.tokens_merged >= end
 
     def _await_agreement(self) -> None:
+        """Compares our model with the other nodes', and finishes when no reason to wait is left."""
         node = self.node
         heads = self.node.heads
         witnesses = self._witnesses()
@@ -202,7 +211,10 @@ class Ending:
             self._finish()
 
     def _may_await_partners(self) -> bool:
-        """Only the owner's machine waits, and not once the owner has ordered the end."""
+        """Returns whether this node waits for missing partners.
+
+        Only the owner's machine waits, and it stops when the owner orders the end.
+        """
         node = self.node
         if self.is_finished or (node.orders and node.orders.has_finish):
             return False
@@ -210,6 +222,7 @@ class Ending:
         return is_owners and node.now < self._drained_at + MISSING_S
 
     def _await_partners(self) -> None:
+        """Keeps waiting for the missing partners, and tells the user how to end the wait."""
         self.awaited = self.missing
         self._awaited_at = self.node.now
         self._agreed_at = None
@@ -226,6 +239,7 @@ class Ending:
         return name_list(self.partners.names(self.missing))
 
     def _outcome(self) -> str:
+        """Tells the user who has confirmed the model with which this node has finished."""
         if self.is_confirmed:
             return "other nodes have confirmed the final model"
         if self.is_final:
@@ -247,8 +261,11 @@ class Ending:
             self.node.end.sealed_by = self.node.me
 
     def _witnesses(self) -> list[Heartbeat]:
-        """Returns the heartbeats to compare with. Members that leave are not replaced, since in a
-        large swarm older heartbeats are stale."""
+        """Returns the heartbeats of the recently heard members with which we compare our model.
+
+        A member that leaves is not replaced by another, because in a large swarm the older
+        heartbeats are stale.
+        """
         node = self.node
         return [
             member.heartbeat

@@ -1,4 +1,7 @@
-"""The events that a node handles, named in the past tense. The shell or simulator makes them."""
+"""The events that the core handles, named in the past tense.
+
+The daemon's shell and the simulator create them. Many answer an action of `actions.py`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,6 +25,8 @@ class Woke:
 
 @dataclass(frozen=True, slots=True)
 class MessageArrived:
+    """A peer's message has arrived. The transport has authenticated `sender`."""
+
     sender: PeerId
     message: Message
     credential: Credential | None = None
@@ -30,7 +35,7 @@ class MessageArrived:
 
 @dataclass(frozen=True, slots=True)
 class PeersFound:
-    """Discovery has found these peers, which may be none, or known already."""
+    """Discovery has found these peers. The list may be empty, or contain peers that we know."""
 
     peers: tuple[PeerId, ...]
     credentials: tuple[Credential, ...] = ()
@@ -39,29 +44,31 @@ class PeersFound:
 
 @dataclass(frozen=True, slots=True)
 class StepsDone:
-    """The learner took inner steps of `step_s` seconds each, with `tokens` in total. `loss` is that
-    of the last step in nats per token, and is not finite if that step diverged."""
+    """The learner has taken inner steps of `step_s` seconds each, with `tokens` in total.
+
+    `loss` is the last step's loss in nats per token. It is not finite if that step diverged.
+    """
 
     steps: int
     tokens: int
     step_s: float
     loss: float | None = None
     tokens_per_s: float | None = None
-    """The speed to announce, where the time of the steps says nothing about it."""
+    """The speed to announce, if it cannot be computed from the time of the steps."""
     blocks: tuple[Span, ...] = ()
     """The assigned blocks of the data that these steps have begun."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScoringChanged:
-    """The learner has stopped for an evaluation, of whatever model, or has finished it."""
+    """The learner has stopped training to evaluate a model, or has finished the evaluation."""
 
     is_scoring: bool
 
 
 @dataclass(frozen=True, slots=True)
 class BatchesSeen:
-    """An attached script has begun with the batches of this digest."""
+    """An attached script has drawn its first batches, and `tag` is their digest."""
 
     tag: int
 
@@ -96,8 +103,11 @@ class LearnerStopped:
 
 @dataclass(frozen=True, slots=True)
 class FragmentInstalled:
-    """The learner received a fragment, after training `tokens` on the previous version. What it
-    has kept of them counts towards its next contribution."""
+    """The learner has received a fragment, after training `tokens` on the previous version.
+
+    `kept_steps` and `kept_tokens` are the part of that work which it has kept. They count towards
+    its next contribution.
+    """
 
     fragment: int
     version: int
@@ -115,11 +125,11 @@ class ContributionPrepared:
     tokens: int
     num_bytes: int
     payload_digest: str = ""
-    """The payload's digest, which a robust run needs here and in the events below."""
+    """The payload's digest. Only a robust run needs it, here and in the events below."""
 
 
 class DeclineReason(StrEnum):
-    """Why a learner has no contribution. Peers get the value, and only show it."""
+    """Why a learner has no contribution. The text is sent to peers, which only display it."""
 
     NO_NEW_STEP = "the learner has not finished a step since the last merge"
     NOT_RUNNING = "the learner is not running"
@@ -129,7 +139,7 @@ class DeclineReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ContributionFailed:
-    """Answers PrepareContribution."""
+    """Answers PrepareContribution: the learner has nothing to contribute."""
 
     round: RoundId
     reason: str
@@ -137,7 +147,7 @@ class ContributionFailed:
 
 @dataclass(frozen=True, slots=True)
 class ContributionPulled:
-    """Answers PullContribution: decoded and checked, with the counters it came with."""
+    """Answers PullContribution: the contribution is decoded and checked, and has these counts."""
 
     round: RoundId
     peer: PeerId
@@ -149,7 +159,7 @@ class ContributionPulled:
 
 @dataclass(frozen=True, slots=True)
 class PullFailed:
-    """Answers PullContribution; `hostile` when the bytes were wrong, not merely absent."""
+    """Answers PullContribution. `hostile` means that the bytes were invalid, not merely missing."""
 
     round: RoundId
     peer: PeerId
@@ -181,7 +191,7 @@ class GroupMerged:
 
 @dataclass(frozen=True, slots=True)
 class ContributionsScreened:
-    """This node has examined contributions of others."""
+    """Answers ScreenContributions with what this node has found in others' contributions."""
 
     findings: tuple[Finding, ...]
 
@@ -196,7 +206,10 @@ class MergeAudited:
 
 @dataclass(frozen=True, slots=True)
 class AuditFailed:
-    """Answers AuditMerge. `withheld` if the synchronizer was asked and did not serve an input."""
+    """Answers AuditMerge: the merge could not be recomputed.
+
+    `withheld` means that the synchronizer was asked for an input, and did not serve it.
+    """
 
     record: Record
     reason: str
@@ -212,8 +225,11 @@ class FallbackKept:
 
 @dataclass(frozen=True, slots=True)
 class ModelScored:
-    """Answers ScoreModel, for the heads with these digests. `loss` is infinite for a model that has
-    diverged, and None if the run has no held-out loss or there is a `failure`."""
+    """Answers ScoreModel with the held-out loss of the model whose heads have these `digests`.
+
+    `loss` is infinite if the model has diverged. It is None if the run has no held-out loss, or if
+    there is a `failure`.
+    """
 
     loss: float | None
     digests: tuple[str, ...] = ()
@@ -221,12 +237,15 @@ class ModelScored:
     precision: str = "float32"
     """Losses of different precisions cannot be compared."""
     interval_s: float = 0.0
-    """The time between two checks that the evaluator's budget allows, if it has one."""
+    """The time between two checks that the evaluation budget allows, or 0 without a budget."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClockRead:
-    """The wall clock, in seconds since 1970: at the start, and after it has jumped or slept."""
+    """The wall clock was read, in seconds since 1970.
+
+    The shell reports it at the start, and whenever the clock has jumped or the machine has slept.
+    """
 
     unix_s: float
 
@@ -240,7 +259,7 @@ class OrdersFound:
 
 @dataclass(frozen=True, slots=True)
 class InvitesListed:
-    """At the bootstrap peer: the names of the members' invites, and of the unused ones."""
+    """Tells the bootstrap peer the name of each member's invite, and of the unused invites."""
 
     names: Mapping[PeerId, str] = field(default_factory=dict)
     unused: tuple[str, ...] = ()
@@ -248,7 +267,7 @@ class InvitesListed:
 
 @dataclass(frozen=True, slots=True)
 class MergeFailed:
-    """Answers MergeRound or MergeGroup."""
+    """Answers MergeRound or MergeGroup: the merge could not be made."""
 
     round: RoundId
     reason: str
@@ -256,7 +275,10 @@ class MergeFailed:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A whole state that a donor can serve. Version 0 is the genesis, which has no record."""
+    """A fragment's full state that a donor can serve.
+
+    Version 0 is the *genesis*, which holds the initial weights and has no record.
+    """
 
     version: int
     state_digest: str
@@ -264,9 +286,11 @@ class SnapshotInfo:
 
 @dataclass(frozen=True, slots=True)
 class RecordsFetched:
-    """Answers FetchRecords with the donor's newest records, ascending and contiguous, and the
-    snapshots that it serves. `begun` is a snapshot that we have partly downloaded, and `held` are
-    our own."""
+    """Answers FetchRecords with the donor's newest records and the snapshots that it serves.
+
+    The records are consecutive, oldest first. `begun` is a snapshot that we have partly downloaded,
+    and `held` lists the snapshots on our own disk.
+    """
 
     peer: PeerId
     fragment: int
@@ -278,7 +302,7 @@ class RecordsFetched:
 
 @dataclass(frozen=True, slots=True)
 class RecordsFailed:
-    """Answers FetchRecords."""
+    """Answers FetchRecords: the donor did not deliver its records."""
 
     peer: PeerId
     fragment: int
@@ -294,12 +318,15 @@ class StateReached:
     state_digest: str
     record: Record | None
     cosine: float | None = None
-    """The cosine of the merge with our contribution to it, in a run that counts by invite."""
+    """The cosine similarity of the merge and our contribution, in a run that counts by invite."""
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUpFailed:
-    """Ends a CatchUp; `diverged` when our own state led to another digest than the record's."""
+    """A CatchUp has ended without reaching its target.
+
+    `diverged` means that applying a merge to our state gave a different digest than its record has.
+    """
 
     fragment: int
     reason: str
@@ -324,7 +351,7 @@ class MixFetched:
 
 @dataclass(frozen=True, slots=True)
 class MixFailed:
-    """Answers FetchMix; `hostile` when the bytes were wrong, not merely absent."""
+    """Answers FetchMix. `hostile` means that the bytes were invalid, not merely missing."""
 
     mix: MixId
     peer: PeerId
@@ -368,7 +395,7 @@ class ValuesTaken:
 
 @dataclass(frozen=True, slots=True)
 class ValuesBlended:
-    """Answers BlendValues: the learner has added what partners differ by."""
+    """Answers BlendValues: the learner has added its partners' differences to its values."""
 
     fragment: int
     round: int
@@ -376,7 +403,7 @@ class ValuesBlended:
 
 @dataclass(frozen=True, slots=True)
 class ValuesLost:
-    """Answers TakeValues or BlendValues: the learner died, or stands on another version."""
+    """Answers TakeValues or BlendValues: the learner has died, or holds another version."""
 
     fragment: int
     round: int
@@ -385,7 +412,7 @@ class ValuesLost:
 
 @dataclass(frozen=True, slots=True)
 class StreamFailed:
-    """The stream of a CatchUp broke off or had wrong bytes. The CatchUp goes on by fetching."""
+    """A streamed merge broke off or had wrong bytes. The CatchUp goes on with a normal download."""
 
     peer: PeerId
 

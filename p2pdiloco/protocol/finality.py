@@ -1,14 +1,14 @@
-"""Decides whether a node's model is the run's final one, while it runs and after it has stopped."""
+"""Decides whether a node's model is the run's final one, for running and for stopped nodes."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 
 def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:
-    """Whether another node has ended with the model, and nobody is missing who may hold another.
+    """Returns whether another node has ended with the model, and no missing one may hold another.
 
-    Nodes of one machine are away together, so their agreement is enough only while no partner is
-    missing. The confirmation of a node on another machine is always enough.
+    Nodes on the same machine go offline together, so their agreement is enough only while no
+    partner is missing. A confirmation by a node on another machine is always enough.
     """
     return is_agreed and (is_confirmed or not is_partner_missing)
 

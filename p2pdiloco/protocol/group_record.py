@@ -1,7 +1,8 @@
-"""The record of an aggregator's group, the first stage of a two-stage merge.
+"""The record of one aggregator's group, which is the first stage of a two-stage merge.
 
-A merge record embeds these, so that every member can settle its ledger from the lineage alone. A
-member takes ten bytes: a hash of its id, salted with the parent's digest, and its tokens.
+The merge record embeds the records of all groups, so that every member can settle its ledger from
+the lineage alone. Each member takes ten bytes: its token count, and a *tag*, which is a hash of its
+id salted with the digest of the merge's parent.
 """
 
 import hashlib
@@ -15,7 +16,10 @@ from pydantic import AfterValidator, Field
 from p2pdiloco.protocol.ids import PeerId
 
 GROUP_MAX = 44
-"""The most groups, and members of a group: 1,936 members, whose record is within its size limit."""
+"""The most groups in a round, and the most members in a group.
+
+That allows 1,936 members, whose merge record is still within the size limit.
+"""
 COUNTER_LIMIT = 2**32
 """The exclusive limit on a member's tokens and steps in one round."""
 
@@ -31,6 +35,8 @@ def _whole_entries(members: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class GroupRecord:
+    """The members of one group and their tokens, signed by the group's aggregator."""
+
     members: Annotated[
         bytes,
         Field(min_length=_ENTRY.size, max_length=GROUP_MAX * _ENTRY.size),
@@ -53,11 +59,13 @@ class GroupRecord:
         return sum(self.claims)
 
     def tokens_of(self, tag: bytes) -> int:
+        """Returns the tokens of the member with this tag, or 0 if it is not in the group."""
         entries = _ENTRY.iter_unpack(self.members) if tag in self.members else ()
         return sum(tokens for each, tokens in entries if each == tag)
 
 
 def tag_of(peer: PeerId, parent: str) -> bytes:
+    """Returns the tag that stands for the peer in a merge that follows `parent`."""
     return hashlib.blake2b(f"{parent}/{peer}".encode(), digest_size=_TAG_BYTES).digest()
 
 

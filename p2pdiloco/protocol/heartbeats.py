@@ -14,8 +14,8 @@ from p2pdiloco.protocol.wire import NAME_CHARS_MAX, NO_HEAD, Head, Heartbeat, he
 class Heartbeats:
     """Sends heartbeats to a random audience, and to the peers that `subscribers` returns.
 
-    A small swarm skips some on slow links, unless they go to subscribers or the node is joining or
-    ending.
+    A small swarm skips some heartbeats on slow links. It skips none to subscribers, and none while
+    this node is joining or ending the run.
     """
 
     def __init__(self, state: CoreState, subscribers: Callable[[], Sequence[PeerId]]):
@@ -25,12 +25,14 @@ class Heartbeats:
         self._heads = [NO_HEAD] * len(state.registers)
         self._sequence = 0
         self._rests_until: dict[PeerId, float] = {}
+        """For each peer on a slow link, the time until which its heartbeats are skipped."""
 
     @property
     def is_due(self) -> bool:
         return self.state.now >= self.deadline
 
     def broadcast(self) -> None:
+        """Sends this period's heartbeat, and sets the deadline for the next."""
         state, membership = self.state, self.state.membership
         self.deadline = state.now + membership.heartbeat_s
         message = self._build()
@@ -48,6 +50,7 @@ class Heartbeats:
                 state.send(peer, report)
 
     def report_to(self, peer: PeerId) -> None:
+        """Sends one peer an extra heartbeat now."""
         self._send(peer, self._without_sightings(self._build()))
 
     def check(self, heartbeat: Heartbeat) -> None:
@@ -72,6 +75,7 @@ class Heartbeats:
         return is_new
 
     def _review_rests(self) -> None:
+        """Decides whether heartbeats may be skipped at present, and ends the expired skips."""
         state, membership = self.state, self.state.membership
         is_stretched = state.config.features.saves_bandwidth and membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
@@ -80,8 +84,10 @@ class Heartbeats:
         self._rests_until = {peer: until for peer, until in rests if until > state.now}
 
     def _send(self, peer: PeerId, message: Heartbeat) -> None:
-        """Sends a heartbeat. The pause until the next follows from the uplink in this very message,
-        as the peer's timeout will."""
+        """Sends a heartbeat, and decides how many of the following ones this peer does without.
+
+        That number follows from the uplink in this very message, as the peer's timeout for us does.
+        """
         state, membership = self.state, self.state.membership
         state.send(peer, message)
         member = membership.members.get(peer)
@@ -89,8 +95,11 @@ class Heartbeats:
             self._rests_until[peer] = state.now + (stretch - 0.5) * membership.heartbeat_s
 
     def _is_newcomer(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
-        """Whether this is the first heartbeat of a node without state. It is answered at once: in a
-        large swarm it might otherwise hear from nobody in time, and start from genesis."""
+        """Returns whether this is the first heartbeat of a node that still lacks a fragment.
+
+        Such a heartbeat is answered at once. In a large swarm, the newcomer might otherwise hear
+        from nobody in time, and start from version 0.
+        """
         member = self.state.membership.members.get(sender)
         known = member.heartbeat if member else None
         empty = any(head.version < 0 for head in heartbeat.heads)
@@ -143,7 +152,10 @@ class Heartbeats:
         )
 
     def _head(self, register: FragmentProgress) -> Head:
-        """Returns the head to announce. An unchanged one is reused, since receivers keep it."""
+        """Returns the head to announce, which during a trial is the last one that was checked.
+
+        An unchanged `Head` object is reused, because receivers keep it.
+        """
         kept, chain = self._heads[register.index], register.chain
         if checked := self.state.trial.heads.get(register.index):
             return checked

@@ -8,7 +8,7 @@ from pydantic import Field
 from p2pdiloco.display import printable
 
 PeerId = NewType("PeerId", str)
-"""Base58 text of a libp2p peer id; the Ed25519 public key can be read out of it."""
+"""A libp2p peer id in base58. It contains the peer's Ed25519 public key."""
 
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 Seconds = Annotated[float, Field(ge=0, le=1e9, allow_inf_nan=False)]
@@ -17,15 +17,15 @@ Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """A blake2b-256 digest, in hex."""
 SENTENCE_CHARS_MAX = 200
 Sentence = Annotated[str, Field(max_length=SENTENCE_CHARS_MAX, pattern=r"^\P{Cc}*$")]
-"""Text for people; without control characters, since logs and terminals show it."""
+"""Text for people. It has no control characters, because logs and terminals show it."""
 FragmentIndex = Annotated[int, Field(ge=0, lt=4096)]
 OMITTED_IF_EMPTY = Field(exclude_if=lambda value: not value)
-"""Marks a later field, so that the bytes and digests of older runs stay as they are."""
+"""Marks a field that a later release added. Omitting it keeps older runs' bytes and digests."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundId:
-    """Identifies one try to make `version` of `fragment`, fenced by (term, attempt)."""
+    """Identifies one try at making `version` of `fragment`, under one term and attempt."""
 
     fragment: FragmentIndex
     version: Annotated[int, Field(ge=1, lt=2**53)]
@@ -34,6 +34,10 @@ class RoundId:
 
     @property
     def fence(self) -> tuple[int, int]:
+        """The fencing token.
+
+        Members decline a round whose token is lower than one they have seen.
+        """
         return self.term, self.attempt
 
     def __str__(self) -> str:
@@ -41,8 +45,11 @@ class RoundId:
 
 
 MixPart = Literal["start", "outer", "local"]
-"""What partners swap: the parameters at a round's start, the outer gradient at its end, or the
-learner's values."""
+"""What gossip partners exchange.
+
+"start" is the parameters at the start of a round, "outer" the outer gradient at its end, and
+"local" the learner's current values.
+"""
 
 
 @dataclass(frozen=True, slots=True, order=True)

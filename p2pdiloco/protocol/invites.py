@@ -1,6 +1,7 @@
-"""Learns which invite each key belongs to, in a run that counts its members by invite.
+"""Tracks which invite each key belongs to, in a run that counts its members by invite.
 
-The shell checks the credentials, in certificates and in DHT records. Hearsay carries none.
+Credentials come from certificates and DHT records, where the shell has already checked them. The
+sightings in heartbeats carry no credentials.
 """
 
 from collections.abc import Iterable
@@ -19,8 +20,9 @@ CREDENTIALS_MAX = 2 * MEMBERS_MAX
 def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bool:
     """Records a message's credential, and returns whether the message may be handled.
 
-    A key keeps its invite until the owner revokes that, or grants one that lasts longer. So it
-    cannot go back and forth, and all nodes end with the same.
+    A key keeps its invite until the owner revokes that invite, or the key shows one that expires
+    later. A key therefore cannot switch back and forth, and all nodes end up with the same invite
+    for it.
     """
     if not node.config.by_invite:
         return True
@@ -35,7 +37,7 @@ def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bo
 
 
 def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
-    """Records the credentials of unknown keys. They may be old, so they replace none."""
+    """Records the credentials of unknown keys. They may be old, so they replace no known one."""
     for credential in credentials if node.config.by_invite else ():
         if credential.peer != node.me and credential.peer not in node.credentials:
             _keep(node, credential)
@@ -49,6 +51,7 @@ def learn_maker(node: CoreState, record: Record) -> None:
 
 
 def _keep(node: CoreState, credential: Credential) -> None:
+    """Stores a credential, and updates the election and the flags that depend on its invite."""
     if len(node.credentials) >= CREDENTIALS_MAX:
         needed = node.membership.members.keys() | node.proofs.keys()
         node.credentials = {p: each for p, each in node.credentials.items() if p in needed}

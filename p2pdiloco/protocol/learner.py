@@ -1,4 +1,7 @@
-"""Tracks the learner's versions and training, under any strategy."""
+"""Tracks what the learner holds and has trained, and hands it new versions.
+
+The learner is the process that takes the inner steps. These functions serve every strategy.
+"""
 
 from copy import deepcopy
 from math import inf, isfinite
@@ -18,12 +21,13 @@ from p2pdiloco.protocol.state import CoreState
 
 LEARNER_DIED = "the learner died before they were merged"
 STEP_SMOOTHING = 0.25
-"""Adaptive rounds should not change with one long batch."""
+"""The weight of a new step time in its average, so that one long batch does not change the plan."""
 LOSS_SMOOTHING = 0.1
-"""Pacing judges progress by a smoothed loss, because single batches are too noisy."""
+"""The weight of a new loss in the average that pacing uses. Single batches are too noisy."""
 
 
 def steps_done(node: CoreState, event: events.StepsDone) -> None:
+    """Counts the new steps and tokens for every fragment that the learner holds."""
     for register in node.registers:
         if register.installed is not None:
             register.steps += event.steps
@@ -31,6 +35,7 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 
 def learner_started(node: CoreState) -> None:
+    """Gives a new learner its settings, and every fragment that is ready."""
     node.learner_alive, node.learner.steering = True, SteerLearner(1.0, node.config.batch_steps)
     if node.pauses_learner:
         node.do(PauseLearner(True))
@@ -42,7 +47,10 @@ def learner_started(node: CoreState) -> None:
 
 
 def hand_over(node: CoreState, register: FragmentProgress) -> None:
-    """Installs our state in a running learner, once only: a repeat would discard its steps."""
+    """Gives the learner our newest state of the fragment, unless it was given that already.
+
+    Installing the same state twice would discard the steps that the learner has taken since.
+    """
     assert register.chain
     if register.distrusted or node.going_back:
         return
@@ -70,6 +78,7 @@ def follow_amendments(node: CoreState) -> None:
 
 
 def _progress(node: CoreState, register: FragmentProgress) -> int | None:
+    """Returns the run's step count as of the fragment's head, if the rates follow that count."""
     if not node.config.follows_progress:
         return None
     head = register.chain.head if register.chain else None
@@ -77,6 +86,7 @@ def _progress(node: CoreState, register: FragmentProgress) -> int | None:
 
 
 def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
+    """Updates the learner's step time, speed and smoothed loss from its latest steps."""
     if (node.config.adaptive or node.plan) and node.step_s:
         node.step_s += STEP_SMOOTHING * (event.step_s - node.step_s)
     else:
@@ -94,8 +104,12 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
 
 
 def scoring_changed(node: CoreState, is_scoring: bool) -> None:
-    """Asks the others to wait for an evaluation, since an unwitnessed merge would cause more.
-    They wait as long again afterwards, in which the learner joins the overdue rounds."""
+    """Tracks the learner's evaluations, during which our heartbeats ask the others to wait.
+
+    If the others merged without us, that merge would be unwitnessed and cause even more
+    evaluations. After an evaluation they wait for as long again, so that the learner can join the
+    overdue rounds.
+    """
     learner, config = node.learner, node.config
     if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
         return
@@ -107,6 +121,7 @@ def scoring_changed(node: CoreState, is_scoring: bool) -> None:
 
 
 def mark_stopped(node: CoreState, reason: str) -> None:
+    """Resets what the node knows about its learner, after that process has ended."""
     node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
     node.learner.batches_tag, node.learner.at_loop_end = 0, None
     node.learner.scoring_since, node.learner.excused_until = None, -inf
@@ -114,8 +129,11 @@ def mark_stopped(node: CoreState, reason: str) -> None:
 
 
 def final_totals(node: CoreState) -> Totals:
-    """Returns the ledger of a finished run, with the merges that a learner in a long step has yet
-    to receive. They are booked in a copy, since an amendment may take the run up again."""
+    """Returns the ledger's totals for a finished run.
+
+    They include merges that the learner has not received yet, because it is in a long step. Those
+    are booked in a copy of the ledger, since an amendment may resume the run.
+    """
     ledger = node.ledger
     for register in node.registers:
         chain, installed = register.chain, register.installed

@@ -1,17 +1,18 @@
-"""A node's token ledger: each token has exactly one fate per fragment.
+"""A node's token ledger, which records what became of every token that the node has trained.
 
     processed = merged + pending + rejected + lost
 
-Fragments are independent registers, so a token counts once for each fragment ("token-fragments"):
-it can be merged into one and lost from another. Tokens trained on version v of a fragment are
-*pending* until the fragment is overwritten or the learner dies; then they are settled under the
-version v + 1 that they could have become part of. What the record of v + 1 on this node's lineage
-says of this node is merged; the rest has a reason. When the lineage changes, the settlement is
-revised. If the learner keeps a share of its work in flight, that share of the tokens stays pending.
+Fragments are merged independently, so a token can be merged into one fragment and lost from
+another. The ledger therefore counts each token once per fragment, in *token-fragments*.
 
-Where there is no lineage, tokens are *carried* from the round that they were trained in, in this
-node's own state, until another node has mixed that state into its own: pending until then, and
-merged from then on.
+Tokens that were trained on version v of a fragment are *pending* until the learner receives another
+version or dies. They are then *settled* under version v + 1, the merge that they could have been
+part of. The tokens that the record of v + 1 credits to this node are *merged*. The others are
+*rejected* or *lost*, each with a reason. If the node changes lineage, the settlement is revised. If
+the learner keeps a share of its work in flight, that share of the tokens stays pending.
+
+Gossip has no lineage. There, a round's tokens are *carried* in this node's own state and stay
+pending, until another node has mixed that state into its own. From then on they count as merged.
 """
 
 import heapq
@@ -30,10 +31,13 @@ CARRIED_MAX = RECORDS_KEPT
 """Beyond this many versions per fragment, the oldest carried tokens are counted together."""
 BRANCH = "merged on a lineage that lost"
 REASONS_KEPT = 64
-"""Each merge may bring a new reason, so beyond this many the rarest are counted together."""
+"""The most reasons kept. Each merge may bring a new one, so the rarest are counted together."""
 OTHER_REASONS = "other reasons"
 MARKS_MAX = 64
-"""The most marks per fragment. They lie `RECORDS_KEPT` versions apart, and so cover days."""
+"""The most marks kept per fragment. They lie `RECORDS_KEPT` versions apart, and so cover days.
+
+A *mark* records how many of our tokens had been merged up to an old version, for use in a rollback.
+"""
 
 
 def kept_counters(share: float, steps: int, tokens: int) -> tuple[int, int]:
@@ -44,15 +48,18 @@ def kept_counters(share: float, steps: int, tokens: int) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class Settlement:
-    """Fates of the tokens that this node trained on version `version - 1`."""
+    """What became of the tokens that this node trained towards one version of a fragment."""
 
     tokens: int = 0
     merged: int = 0
     fates: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """("rejected" | "lost", reason) -> tokens; with `merged` they sum to `tokens`."""
+    """The unmerged tokens by ("rejected" or "lost", reason). With `merged` they sum to `tokens`."""
 
     def add(self, tokens: int, merged: int, offered: int, kind: str, reason: str) -> None:
-        """Adds tokens. Those `offered` to a round and not merged are `kind` for `reason`."""
+        """Adds `tokens`, of which `offered` were offered to a round and `merged` were merged.
+
+        Those that were offered but not merged count as `kind` for `reason`. The rest are lost.
+        """
         offered = min(max(offered, merged), tokens)
         self.tokens += tokens
         self.merged += merged
@@ -60,9 +67,11 @@ class Settlement:
         self._put("lost", OVERLAP if offered else reason, tokens - offered)
 
     def revise(self, merged: int, reason: str = BRANCH) -> int:
-        """Sets the merged tokens, and counts those that no longer are as lost for `reason`. Returns
-        by how much `tokens` had to grow, as after a crash between a contribution and the next
-        save."""
+        """Sets the number of merged tokens. Tokens that are no longer merged are lost for `reason`.
+
+        Returns by how much `tokens` had to grow to cover `merged`. That happens after a crash
+        between a contribution and the next save of the ledger.
+        """
         grown = max(0, merged - self.tokens)
         self.tokens += grown
         change = merged - self.merged - grown
@@ -98,11 +107,13 @@ class Totals:
 
 
 class Ledger:
-    """Accounts for a node's tokens. The newest `RECORDS_KEPT` settlements of a fragment can be
-    revised.
+    """Accounts for a node's tokens.
+
+    The newest `RECORDS_KEPT` settlements of each fragment can be revised. Older ones are *folded*
+    into a single sum.
 
     A settlement changes only between `_withdraw` and `_deposit`, which keep the sums and the saved
-    form current. So the cost of `totals` and `save` does not grow with the number of merges.
+    form current. The cost of `totals` and `save` therefore does not grow with the number of merges.
     """
 
     def __init__(self, num_fragments: int):
@@ -116,12 +127,14 @@ class Ledger:
         self._saved: list[dict[str, Any]] = [{} for _ in range(num_fragments)]
         """`_recent` as plain data."""
         self._old = Settlement()
+        """The sum of all folded settlements."""
         self._forgotten = [0] * num_fragments
         """For each fragment, the newest version whose settlement has been folded into `_old`."""
         self._marks: list[list[tuple[int, int]]] = [[] for _ in range(num_fragments)]
-        """Some of those versions, the newest last, and the merged tokens folded up to each."""
+        """Each fragment's marks, oldest first: a version, and the merged tokens folded up to it."""
 
     def step(self, fragment: int, tokens: int) -> None:
+        """Adds newly trained tokens to the fragment's pending ones."""
         self.pending[fragment] += tokens
         self._processed += tokens
 
@@ -136,7 +149,10 @@ class Ledger:
         reason: str,
         kept: int = 0,
     ) -> None:
-        """Settles all pending tokens but the `kept` ones. They were trained on `version - 1`."""
+        """Settles the pending tokens under `version`, except for the `kept` ones.
+
+        The tokens were trained on `version - 1`. `Settlement.add` explains the other arguments.
+        """
         tokens, self.pending[fragment] = self.pending[fragment] - kept, kept
         settlement = self._withdraw(fragment, version)
         already = settlement.merged
@@ -145,8 +161,10 @@ class Ledger:
         self._deposit(fragment, version, settlement)
 
     def revise(self, fragment: int, version: int, merged: int, reason: str = BRANCH) -> None:
-        """Records that the lineage credits `merged` of our tokens to a version with none pending.
-        Tokens that were never settled were processed between the last save and a crash."""
+        """Records that the lineage credits us with `merged` tokens in a settled version.
+
+        If we never settled that many, the others were trained between the last save and a crash.
+        """
         known = self._recent[fragment].get(version)
         if known is None and (not merged or version <= self._forgotten[fragment]):
             return
@@ -180,8 +198,11 @@ class Ledger:
         self.lose_carried(fragment, version, reason)
 
     def go_back(self, fragment: int, version: int) -> None:
-        """Counts all that was merged into later versions as lost, however many they are. Beyond the
-        settlements that are kept, the part between two marks is interpolated."""
+        """Counts all tokens that were merged after `version` as lost, for the owner's rollback.
+
+        This also works for versions whose settlements have been folded. Their tokens are
+        interpolated between two marks.
+        """
         self.lose_after(fragment, version, BRANCH)
         if version >= self._forgotten[fragment]:
             return
@@ -205,8 +226,10 @@ class Ledger:
             self._deposit(fragment, later, settlement)
 
     def totals(self, closed: Collection[int] = ()) -> Totals:
-        """Returns the sums. The pending tokens of `closed` fragments count as lost, but are not
-        settled, since an amendment may take the run up again."""
+        """Returns the sums, in which the pending tokens of `closed` fragments count as lost.
+
+        Those tokens are not settled, because an amendment may resume the run.
+        """
         late = sum(self.pending[fragment] for fragment in closed)
         split: dict[str, dict[str, int]] = {"rejected": {}, "lost": {}}
         for (kind, reason), tokens in sorted(self._fates.items()):
@@ -224,6 +247,7 @@ class Ledger:
         return settlement
 
     def _deposit(self, fragment: int, version: int, settlement: Settlement) -> None:
+        """Puts a settlement into the sums, and folds the oldest ones if there are too many."""
         self._merged += settlement.merged
         self._fates += settlement.fates
         recent, saved = self._recent[fragment], self._saved[fragment]
@@ -232,6 +256,7 @@ class Ledger:
             self._fold_oldest(fragment)
 
     def _fold_oldest(self, fragment: int) -> None:
+        """Adds the fragment's oldest settlement to `_old`, and moves or adds a mark for it."""
         oldest = self._forgotten[fragment] = min(self._recent[fragment])
         old = self._recent[fragment].pop(oldest)
         del self._saved[fragment][str(oldest)]
@@ -293,6 +318,7 @@ class Ledger:
 
 
 def _interpolated(marks: Sequence[tuple[int, int]], version: int) -> int:
+    """Estimates the merged tokens up to `version` from the two marks around it."""
     for (start, before), (stop, after) in pairwise(marks):
         if version < stop:
             return before + (after - before) * max(0, version - start) // max(1, stop - start)

@@ -1,9 +1,11 @@
-"""Merge records, their chain, and which of two chains wins.
+"""Merge records, the chains that they form, and the rule for which of two chains wins.
 
-A merge record is the signed statement that one version of a fragment was made. Each names the
-digest of the record before it, so the records of a fragment form a chain down to the genesis
-weights, whose digest is part of the run spec. After a partition there can be two chains; everybody
-adopts the heavier one; see `Weight`. Nothing here fetches or applies anything.
+A merge record is a synchronizer's signed statement that it has made one version of a fragment. Each
+record names the digest of the one before it. A fragment's records thus form a chain, its *lineage*,
+which goes back to the initial weights, whose digest is in the run spec.
+
+After a network partition there can be two chains. Every node then adopts the one with the greater
+`Weight`. This module only defines and checks records; it fetches and applies nothing.
 """
 
 import enum
@@ -35,20 +37,21 @@ from p2pdiloco.protocol.orders import Order
 RECORDS_KEPT = 256
 """The records kept per fragment. A node that missed fewer can still account for its tokens."""
 CONTRIBUTORS_MAX = 64
-"""Contributors of one merge; the synchronizer pulls from each, so its downlink bounds them."""
+"""The most contributors to one merge. The synchronizer's downlink must carry all their payloads."""
 RECORD_BYTES_MAX = 48 * 1024
+"""The largest record that is accepted. It fits into one message."""
 REFUSAL_BYTES_MAX = 320
-"""The longest reason, so that a record with the most refusals is within the size limit."""
+"""The longest reason for a refusal, so that a record with the most refusals is not too large."""
 TOKENS_MAX = 2**50
 """The most tokens of one contribution; more are a lie or a bug."""
 ROLLBACK_MAX = 8
-"""A false merge is undone while it is among this many newest ones of its fragment."""
+"""A false merge is reverted only while it is among this many newest merges of its fragment."""
 
 Magnitude = Annotated[float, Field(ge=0, le=1e30, allow_inf_nan=False)]
 
 
 class Signer(Protocol):
-    """Signs with this node's key; verifies with the key inside a peer id."""
+    """Signs with this node's key, and verifies signatures by a peer id or a public key."""
 
     def sign(self, data: bytes) -> bytes: ...
     def verify(self, peer: PeerId, data: bytes, signature: bytes) -> bool: ...
@@ -56,13 +59,16 @@ class Signer(Protocol):
 
 
 class Weight(NamedTuple):
-    """A lineage's rank: the heavier wins. The first two are 0 unless the run counts by invite."""
+    """The rank of a lineage. Weights are compared field by field, and the greater one wins.
+
+    `epoch` and `tokens_witnessed` are 0 unless the run counts by invite.
+    """
 
     epoch: int = 0
     tokens_witnessed: int = 0
     tokens_total: int = 0
     tie_break: int = 0
-    """The smaller digest wins."""
+    """The head's digest as a negative number, so that the smaller digest wins."""
 
 
 class Attestation(NamedTuple):
@@ -75,7 +81,7 @@ class Attestation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Contributor:
-    """A merged peer, with its inner steps and tokens since it last received the fragment."""
+    """A peer in a merge, with its inner steps and tokens since it last received the fragment."""
 
     peer: PeerText
     tokens: Annotated[int, Field(ge=1, le=TOKENS_MAX)]
@@ -83,11 +89,14 @@ class Contributor:
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
     """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
-    """The number that an invite's keys share in this record, if the run counts by invite."""
+    """A number that all keys of one invite share in this record, if the run counts by invite."""
 
 
 class Subject(NamedTuple):
-    """What contributors sign in a run that counts by invite. The tokens are the parent's."""
+    """The facts about a round that its contributors sign, in a run that counts by invite.
+
+    The token counts cover the lineage up to the parent, since the merge itself does not exist yet.
+    """
 
     fragment: FragmentIndex
     version: Count
@@ -103,8 +112,11 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Voucher:
-    """What two members have signed for the last witnessed merge of a lineage. It proves the
-    lineage's weight to a node that lacks that record."""
+    """The signatures of two members on the last witnessed merge of a lineage.
+
+    An unwitnessed record carries a voucher, to prove the lineage's weight to a node that lacks the
+    witnessed record.
+    """
 
     subject: Subject
     witnesses: tuple[Contributor, Contributor]
@@ -120,21 +132,21 @@ class Refused:
 
 
 def refusal(peer: PeerId, reason: str) -> Refused:
-    """Truncates the reason so that it fits into a record."""
+    """Returns a `Refused` whose reason is cut short enough to fit into a record."""
     return Refused(peer, reason.encode()[:REFUSAL_BYTES_MAX].decode(errors="ignore"))
 
 
 def period_of(contributors: Iterable[Contributor]) -> int:
-    """Returns the median contributor's inner steps since it received the version before."""
+    """Returns the median of the contributors' inner steps since the previous version."""
     return median_low(contributor.steps for contributor in contributors)
 
 
 @dataclass(frozen=True)
 class Record:
-    """A commit: `version` of `fragment`, made from the record `parent` by one merge.
+    """A merge record: one merge has made `version` of `fragment` from the record `parent`.
 
-    `tokens_total` counts the tokens of all merges of this chain. `state_digest` is that of anchor
-    and momentum after the merge, which every replica reaches bit for bit.
+    `tokens_total` counts the tokens of all merges in this chain. `state_digest` is the digest of
+    the anchor and momentum after the merge, which every replica reproduces bit for bit.
     """
 
     run_id: Annotated[str, Field(max_length=64)]
@@ -163,23 +175,23 @@ class Record:
     is_final: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the round was opened as the last of its fragment."""
     density: Annotated[float, Field(ge=0, le=1), OMITTED_IF_EMPTY] = 0.0
-    """In a robust run, the density that the merge was cut to; 0 is the spec's."""
+    """In a robust run, the density to which the merge was cut. 0 stands for the spec's density."""
     norm: Annotated[Magnitude, OMITTED_IF_EMPTY] = 0.0
-    """In a robust run, the length of the decoded payload."""
+    """In a robust run, the norm of the decoded payload."""
     norm_limit: Annotated[Magnitude, OMITTED_IF_EMPTY] = 0.0
-    """The length that the merge was clipped to, which follows from its parent; 0 is no limit."""
+    """The norm to which the merge was clipped. It follows from the parent, and 0 is no limit."""
     discounted: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """Claimed tokens that do not count, because the other contributions make them implausible."""
     epoch: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The number of the owner's rollback order that the lineage follows."""
     credentials: Annotated[tuple[Credential, ...], Field(max_length=3), OMITTED_IF_EMPTY] = ()
-    """In a run that counts by invite: the synchronizer's, then those that show the `witnesses`."""
+    """In a run that counts by invite: the synchronizer's credential, then the `witnesses`'."""
     tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The tokens of the witnessed merges before this one, as its contributors have signed them."""
     voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
     """The proof of the last witnessed merge, if this one is unwitnessed."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """In a run that counts by invite, the synchronizer's clock, since 1970."""
+    """In a run that counts by invite, the time on the synchronizer's clock, in ms since 1970."""
     bystander: Annotated[Contributor | None, OMITTED_IF_EMPTY] = None
     """A slow member that had no new step, and witnesses the merge without being in it."""
 
@@ -193,6 +205,7 @@ class Record:
 
     @property
     def tokens(self) -> int:
+        """The tokens that this merge adds to the run's total."""
         return sum(contributor.tokens for contributor in self.contributors) - self.discounted
 
     @property
@@ -206,11 +219,15 @@ class Record:
 
     @property
     def signers(self) -> tuple[Contributor, ...]:
+        """The contributors, and the bystander if there is one."""
         return (*self.contributors, self.bystander) if self.bystander else self.contributors
 
     @cached_property
     def witnesses(self) -> tuple[Credential, ...]:
-        """The credentials of two signers of different invites; without them, it is unwitnessed."""
+        """The credentials of two signers with different invites.
+
+        Empty if the merge is unwitnessed.
+        """
         signed = {part.peer for part in self.signers}
         by_invite = {each.invite: each for each in self.credentials if each.peer in signed}
         return tuple(by_invite.values())[:2] if len(by_invite) > 1 else ()
@@ -222,6 +239,7 @@ class Record:
 
     @property
     def subject(self) -> Subject:
+        """What the contributors to this merge have signed."""
         tokens = self.tokens_total - self.tokens, self.tokens_attested
         return Subject(
             self.fragment, self.version, self.parent, self.epoch, *tokens, self.synchronizer
@@ -240,8 +258,11 @@ class Record:
         return sum(group.num_members for group in self.groups) or len(self.contributors)
 
     def counted_tokens_of(self, peer: PeerId) -> int:
-        """Returns the peer's part of `tokens`. A record does not say whose tokens it has
-        discounted, so the largest claims are cut to one level."""
+        """Returns how many of the peer's claimed tokens count in `tokens`.
+
+        A record does not say whose tokens it has discounted, so the largest claims are all cut to
+        the same level.
+        """
         if not self.discounted:
             return self.tokens_of(peer)
         claims = [num for group in self.groups for num in group.claims]
@@ -258,6 +279,7 @@ class Record:
         return sum(c.tokens for c in self.contributors if c.peer == peer)
 
     def refusal_of(self, peer: PeerId) -> str | None:
+        """Returns why the peer's contribution was not merged, if the record says so."""
         return next((r.reason for r in self.refused if r.peer == peer), None)
 
     def signed(self, signer: Signer) -> "Record":
@@ -297,8 +319,11 @@ def check_record(record: Record, run_id: str, signer: Signer) -> None:
 
 
 def check_groups(record: Record, signer: Signer) -> None:
-    """Raises PeerError unless each aggregator of a two-stage merge has signed its part. This is for
-    new records: for a page of old ones it would hold up the node for a second."""
+    """Raises PeerError unless each aggregator of a two-stage merge has signed its group.
+
+    Only newly announced records get this check. For a whole page of old records, it would block the
+    node for a second.
+    """
     if record.groups and len(record.groups) != len(record.contributors):
         raise PeerError("a merge record without exactly one group for each aggregator")
     for part, group in zip(record.contributors, record.groups, strict=False):
@@ -330,10 +355,11 @@ class Verdict(enum.Enum):
 
 @dataclass
 class Chain:
-    """The newest records of one fragment on the lineage that this node follows.
+    """The newest records of one fragment, on the lineage that this node follows.
 
-    `base` is the version below the first kept record, `base_digest` its digest: the genesis state
-    digest at version 0.
+    `base` is the version before the first record that is kept, and `base_digest` is the digest of
+    that version's record. For version 0, which has no record, it is the digest of the initial
+    state.
     """
 
     base: int
@@ -361,16 +387,19 @@ class Chain:
         return self.records[-1].weight if self.records else Weight()
 
     def record(self, version: int) -> Record | None:
+        """Returns the record of this version, or None if the chain does not hold it."""
         index = version - self.base - 1
         return self.records[index] if 0 <= index < len(self.records) else None
 
     def digest_at(self, version: int) -> str | None:
+        """Returns the digest of this version's record, or None if the chain does not know it."""
         if version == self.base:
             return self.base_digest
         record = self.record(version)
         return record.digest if record else None
 
     def judge(self, record: Record) -> Verdict:
+        """Returns how a record relates to this chain."""
         if self.digest_at(record.version) == record.digest:
             return Verdict.KNOWN
         if record.version == self.version + 1 and record.parent == self.digest:
@@ -380,6 +409,7 @@ class Chain:
         return Verdict.AHEAD if record.version > self.version + 1 else Verdict.HEAVIER
 
     def append(self, record: Record) -> None:
+        """Adds the next record, and drops the oldest one beyond `RECORDS_KEPT`."""
         assert record.version == self.version + 1 and record.parent == self.digest, describe(record)
         self.records.append(record)
         if len(self.records) > RECORDS_KEPT:
@@ -397,8 +427,12 @@ class Chain:
 
 
 def versions_to_pin(head: Record, snapshots: Iterable[int]) -> range:
-    """Returns the snapshot and the merges that lead to the last witnessed merge before `head`.
-    A member that has missed it and refuses the unwitnessed work can reach it in no other way."""
+    """Returns the versions to keep on disk, so that the last witnessed merge stays reachable.
+
+    These are the newest of `snapshots` before that merge, and the merges that lead from there to
+    it. A member that has missed the witnessed merge, and refuses the unwitnessed work up to `head`,
+    has no other way to reach it.
+    """
     last = head.voucher.subject.version if head.voucher else 0
     if not last or head.version - last >= RECORDS_KEPT:
         return range(0)

@@ -1,8 +1,11 @@
-"""Membership and failure detection, from heartbeats and gossiped sightings.
+"""Membership and failure detection: which other nodes there are, and which of them are alive.
 
-A member's timeout is the mean interval of its news plus four mean deviations, as for TCP's
-retransmissions (RFC 6298). Heartbeats slow down as the swarm grows, so no size needs a setting.
-Work per event is constant: dictionaries are ordered by recency, and large swarms are sampled.
+News of a member is either a heartbeat from it, or a *sighting* in another node's heartbeat. A
+member times out after the mean interval between its news plus four mean deviations, which is TCP's
+rule for retransmissions (RFC 6298).
+
+Heartbeats slow down as the swarm grows, so no size of swarm needs a setting of its own. The work
+per event is constant, because dictionaries are ordered by recency and large swarms are sampled.
 """
 
 import math
@@ -17,46 +20,65 @@ from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.wire import SIGHTINGS_MAX, Heartbeat, Sighting
 
 HEARTBEAT_S = 1.0
+"""The heartbeat period of a small swarm on fast links. `Membership.slowness` lengthens it."""
 SUSPECT_MIN_S = 3.0
 """The shortest timeout. Three lost heartbeats in a row are bad luck on a home link, not a death."""
 SUSPECT_MAX_S = 15.0
+"""The longest timeout in such a swarm, however irregular a member's news are."""
 BRISK_MB_S, STRETCH_MAX = 0.048, 3
-"""Heartbeats to four peers, with their answers, take 3 % of this uplink. Between a slower node and
-its peers they are up to this many times rarer, and the timeouts as much longer."""
+"""Heartbeats to four peers, with their answers, take 3 % of this uplink.
+
+Between a slower node and its peers they are up to this many times rarer, and the timeouts as much
+longer.
+"""
 UNHURRIED_MEMBERS = 16
-"""From this size on, heartbeat periods and timeouts grow with the square root of the size (8 s at
-1,000). That splits the cost of growth between slower failure detection and more traffic. Merges
-take minutes in such a swarm, and only a synchronizer is ever waited for."""
+"""Beyond this many members, heartbeat periods and timeouts grow as the square root of the size.
+
+The period is 8 s with 1,000 members. That splits the cost of growth between slower failure
+detection and more traffic. Merges take minutes in such a swarm, and only a synchronizer is ever
+waited for.
+"""
 BRISK_TRIP_S, LAG_TRIPS = 1.0, 4
-"""Above this round trip, periods and timeouts grow in proportion. An answer is awaited for this
-many round trips, since a lost packet holds up all behind it."""
+"""Above this round trip, periods and timeouts grow in proportion.
+
+An answer is awaited for this many round trips, since a lost packet holds up all behind it.
+"""
 SIGHTINGS_MIN = 16
-"""A heartbeat names all members up to this many, and a quarter of them beyond. Up to 256 members,
-the `FANOUT` heartbeats that a node receives in a period then name each member once."""
+"""A heartbeat names all members up to this many, and a quarter of them beyond.
+
+Up to 256 members, the `FANOUT` heartbeats that a node receives in a period then name each member
+once.
+"""
 FORGET_S = 600.0
-"""A member that was silent for so long is no longer probed; discovery may bring it back."""
+"""A member that has been silent for this long is forgotten. Discovery may bring it back."""
 MEMBERS_MAX = 4096
+"""The most members in a node's view."""
 HEARSAY_MAX = MEMBERS_MAX // 2
 """Beyond this size a view admits newcomers only by direct contact: sightings may be forged."""
 FANOUT = 4
-"""The random recipients of a heartbeat, by which news reaches n members in log4(n) hops."""
+"""The number of random recipients of a heartbeat. News reaches n members in log4(n) hops."""
 ALL_TO_ALL_MAX = 8
 """Up to this many members, heartbeats go to every member."""
 LOOK_MAX = 32
 """Recipients are chosen from a fresh sample of this many members."""
 SAMPLE_MAX = 64
-"""The swarm's pace is estimated from the direct heartbeats of this many members. Their median is
-within a tenth of the ranks of the true median, nine times in ten."""
+"""The swarm's pace is estimated from the direct heartbeats of this many members.
+
+Their median is within a tenth of the ranks of the true median, nine times in ten.
+"""
 REPORTERS_MAX = 32
-"""The most members that report to a synchronizer per period, as a home link allows."""
+"""The most members that report to a synchronizer per period, which a home link can receive."""
 
 
 @dataclass(slots=True)
 class Member:
-    """The local view of another node; `last_news` is -inf until it was heard of.
+    """What this node knows about another node.
+
+    `since` is when we first learnt of it, `last_news` when we last had news of it, and `heard_at`
+    when it last sent us a heartbeat itself. The last two are -inf until that has happened.
 
     `ready` and `uplink_mb_s` come from the newest heartbeat or sighting, and `heartbeat` is the
-    last direct one. Without further news the member counts as alive until `alive_until`.
+    last direct heartbeat. Without further news, the member counts as alive until `alive_until`.
     """
 
     peer: PeerId
@@ -82,10 +104,14 @@ class Member:
         return now <= self.alive_until and not self.left
 
     def news(self, news: Heartbeat | Sighting, known: int, now: float, slowness: float) -> None:
-        """Records news of the member. `known` is the incarnation seen so far; one that left may
-        have restarted since."""
+        """Records a heartbeat or sighting of the member, and renews its timeout.
+
+        `known` is the incarnation that we had seen so far. A member that has left counts again if
+        the news is of another incarnation, which means that it has restarted.
+        """
         if self.last_news > float("-inf") and news.incarnation == self.incarnation:
-            # where a new life begins, the gap says how long it was away, not how often it speaks
+            # The gap before a restart is left out. It shows how long the member was away, and not
+            # how often it sends news.
             gap = min(now - self.last_news, SUSPECT_MAX_S * slowness)
             self.deviation_s += 0.25 * (abs(gap - self.interval_s) - self.deviation_s)
             self.interval_s += 0.125 * (gap - self.interval_s)
@@ -101,12 +127,15 @@ class Member:
 
 
 Heard = Sequence[tuple[Member, Heartbeat]]
+"""Members, each with its last direct heartbeat."""
 
 
 @dataclass
 class Membership:
-    """This node's view of the other members, in an order that does not depend on hashing.
-    `revision` grows whenever the election's candidates may have changed."""
+    """This node's view of the other members. Its order never depends on hashing.
+
+    `revision` grows whenever the candidates for synchronizer may have changed.
+    """
 
     me: PeerId
     members: dict[PeerId, Member] = field(default_factory=dict)
@@ -121,18 +150,21 @@ class Membership:
     ignored: frozenset[PeerId] = frozenset()
     """The members whose claims about their learners do not count."""
     own_mb_s: float | None = None
-    """Our uplink, if heartbeats are spaced out on slow links; see `stretch`."""
+    """Our uplink if heartbeats are spaced out on slow links, and otherwise None; see `stretch`."""
     round_trip_s: float = 0.0
-    """The round trip to the farther members, as the shell measures it."""
+    """The round-trip time to the more distant members, as the shell measures it."""
     member_of: Callable[[PeerId], PeerId] | None = None
-    """Maps a key to its member, in a run that counts by invite. Samples then count members, and
-    hearsay cannot contradict what a key has lately said itself."""
+    """Maps a key to its member, in a run that counts by invite.
+
+    Samples then count members instead of keys, and a sighting cannot contradict what a key has
+    recently said itself.
+    """
     _unmet_peer: PeerId | None = None
 
     # ---------------------------------------------------------------- news
 
     def meet(self, peer: PeerId, now: float) -> Member | None:
-        """Finds or adds a member; None for this node, or if live members fill the view."""
+        """Finds or adds a member. Returns None for this node itself, or if the view is full."""
         member = self.members.get(peer)
         if member or peer == self.me:
             return member
@@ -156,6 +188,7 @@ class Membership:
         return True
 
     def _overheard(self, sightings: tuple[Sighting, ...], now: float, slowness: float) -> None:
+        """Takes in the sightings of a heartbeat that are newer than what we know."""
         members = self.members
         for sighting in sightings:
             peer, incarnation, sequence, _, _ = sighting
@@ -176,6 +209,7 @@ class Membership:
     def _news(
         self, member: Member, news: Heartbeat | Sighting, known: int, now: float, slowness: float
     ) -> None:
+        """Records news of a member, and moves the member to the end of `members`."""
         ready, left, uplink_mb_s = member.ready, member.left, member.uplink_mb_s
         member.news(news, known, now, slowness * self.stretch(news.uplink_mb_s))
         noise = uplink_mb_s == member.uplink_mb_s or (
@@ -187,20 +221,27 @@ class Membership:
         self.members[member.peer] = member
 
     def take_unmet_peer(self) -> PeerId | None:
-        """Returns a peer that is known only from a sighting, so that it can be greeted. A large
-        swarm waits for discovery instead, or all its members would call on each newcomer."""
+        """Returns a peer that is known only from a sighting, so that we can send it a heartbeat.
+
+        A large swarm waits for discovery instead. Otherwise all its members would contact each
+        newcomer at once.
+        """
         peer, self._unmet_peer = self._unmet_peer, None
         return peer if len(self.members) < SAMPLE_MAX else None
 
     def left(self, peer: PeerId) -> None:
+        """Records that the peer has announced that it is leaving."""
         if member := self.members.get(peer):
             if not member.left:
                 self._changes(peer)
             member.left = True
 
     def forget(self, now: float) -> None:
-        """Drops members that were silent for `FORGET_S`. One that is past every timeout stops being
-        a candidate earlier, or we would elect differently from newcomers that never knew it."""
+        """Drops the members that have been silent for `FORGET_S`.
+
+        A member stops being a candidate earlier, once it has been silent beyond the longest
+        timeout. Otherwise we would elect differently from newcomers that never knew it.
+        """
         for member in list(self._silent_for(SUSPECT_MAX_S * self.slowness, now)):
             if member.ready and now > member.alive_until:
                 member.ready = False
@@ -212,7 +253,7 @@ class Membership:
         return takewhile(lambda m: now - max(m.since, m.last_news) > seconds, self.members.values())
 
     def _forget_one(self, now: float) -> bool:
-        """Evicts a dead member, or else one that is known only from sightings."""
+        """Evicts a dead member, or else one known only from sightings. Returns whether it could."""
         idle = [m for m in self.members.values() if not m.alive(now) or not m.heartbeat]
         if idle:
             oldest = min(idle, key=lambda m: (m.alive(now), max(m.since, m.last_news), m.peer))
@@ -242,7 +283,7 @@ class Membership:
         return max(1.0, crowding, self.round_trip_s / BRISK_TRIP_S)
 
     def take_round_trips(self, round_trip_of: Callable[[PeerId], float]) -> None:
-        """Keeps the round trip within which nine in ten of the members lie."""
+        """Sets `round_trip_s` to the 90th percentile among the recently heard members."""
         trips = sorted(round_trip_of(m.peer) for m in self.last_heard(SAMPLE_MAX) if not m.left)
         self.round_trip_s = trips[9 * len(trips) // 10] if trips else 0.0
 
@@ -257,8 +298,11 @@ class Membership:
         return HEARTBEAT_S * self.slowness
 
     def stretch(self, uplink_mb_s: float) -> int:
-        """Returns the periods between two heartbeats to or from a peer with this uplink. The slower
-        end decides, since a receiver sends an answer and acknowledgements."""
+        """Returns the number of periods between two heartbeats to or from a peer with this uplink.
+
+        The slower of the two uplinks decides, because the receiver has to send an answer and
+        acknowledgements.
+        """
         if self.own_mb_s is None:
             return 1
         slower = min(self.own_mb_s or math.inf, uplink_mb_s or math.inf)
@@ -272,7 +316,7 @@ class Membership:
         return peer == self.me or (peer in self.members and self.members[peer].alive(now))
 
     def tells_all(self, now: float) -> bool:
-        """Whether the swarm is small enough for all-to-all messages."""
+        """Returns whether the swarm is small enough for all-to-all messages."""
         alive = (m for m in reversed(self.members.values()) if m.alive(now))
         return next(islice(alive, ALL_TO_ALL_MAX, None), None) is None
 
@@ -305,7 +349,7 @@ class Membership:
         return member.uplink_mb_s if member and member.ready and not member.left else None
 
     def audience(self, now: float, rng: random.Random) -> list[PeerId]:
-        """Picks recipients: all or a few live members, and one or two suspects to probe."""
+        """Picks a heartbeat's recipients: all or a few live members, and up to two silent ones."""
         members = self._some(LOOK_MAX, rng)
         alive = [m.peer for m in members if m.alive(now)]
         silent = [
@@ -322,7 +366,11 @@ class Membership:
         return [self.members[peer] for peer in sorted(_drawn(names, num, rng))]
 
     def sightings(self, now: float, rng: random.Random) -> tuple[Sighting, ...]:
-        """Returns all live members; in a large swarm, the freshest and as many at random."""
+        """Returns the sightings for a heartbeat.
+
+        They name all live members. In a large swarm, they name those with the newest news, and as
+        many again that are drawn at random.
+        """
         members, num = self.members, len(self.members)
         drawn: list[PeerId] = []
         if num > SIGHTINGS_MIN:

@@ -1,6 +1,7 @@
-"""Checks of a robust run's merge record that need no tensor.
+"""The limits on the steps, tokens and norm of a merge in a robust run.
 
-These limits also bind a synchronizer that merges nobody's contribution but its own.
+Every node can check them from the merge records alone, without any tensor. They therefore also bind
+a synchronizer that merges only its own contribution.
 """
 
 from collections.abc import Sequence
@@ -17,24 +18,29 @@ from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Signer,
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""
 PLANNED_STEPS_MAX = 2 * STEPS_PER_PERIOD * BATCH_FACTOR_MAX
-"""The longest period that a plan fills with larger batches: 40 s at 10 ms for each of the spec's.
-A node's own plan cannot be the limit, since plans differ and follow claimed step times."""
+"""The most steps in a planned period, which is about 40 s at 10 ms for each of the spec's batches.
+
+A node's own plan cannot serve as the limit, because plans differ between nodes and depend on the
+step times that members claim.
+"""
 STEPS_GROWTH = 1.5
-"""The factor by which a merge's steps may exceed its parent's, once they are beyond that multiple
-of H. Without it, two members could vouch for each other's claims."""
+"""The factor by which a merge's steps may exceed its parent's, beyond `STEPS_RATIO_MAX` times H.
+
+Without this limit, two members could vouch for each other's claims.
+"""
 NORM_HEADROOM = 4.0
 """The limit on a merge's norm moves towards this multiple of its parent's norm."""
 NORM_HEADROOM_FIRST = 64.0
-"""The same after the first merge, which may hold a single step of the warm-up."""
+"""Replaces `NORM_HEADROOM` after the first merge, which may hold just one step of the warm-up."""
 NORM_HEADROOM_DENSE = 8.0
-"""A dense last merge holds all that sparse ones have left, and gets this multiple of the limit."""
+"""A dense last merge holds all that sparse merges left out, and gets this multiple of the limit."""
 NORM_FALL, NORM_RISE = 0.8, 2.0
 """From one merge to the next, the limit changes by a factor between these."""
 NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
 
 
 def subject_of(record: Record) -> str:
-    """Returns what the record's contributors have attested beside their own counters."""
+    """Returns the text that the record's contributors have signed along with their own counts."""
     return str(record.subject) if record.credentials else record.parent
 
 
@@ -47,6 +53,7 @@ def attest(
 
 
 def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> bool:
+    """Returns whether the contributor has signed its counts for the merge that follows `parent`."""
     if part.attestation is None:
         return False
     digest, num_bytes, signature = part.attestation
@@ -55,18 +62,22 @@ def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> 
 
 
 def has_possible_tokens(part: Contributor, config: NodeConfig) -> bool:
-    """Whether the steps can hold the tokens. Kept steps are rounded, so one more is allowed."""
+    """Returns whether the steps can hold the tokens. One extra step allows for rounding."""
     return part.tokens <= (part.steps + 1) * config.step_tokens_max
 
 
 def counted_steps(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> list[int]:
-    """Returns the steps of each part that count. If they are `grouped`, the parts are sums."""
+    """Returns how many of each contributor's steps count.
+
+    `grouped` means that the contributors are aggregators, whose counts are the sums of their
+    groups.
+    """
     most = member_steps_limit(parts, config, grouped)
     return [min(part.steps, most) for part in parts]
 
 
 def member_steps_limit(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
-    """Returns the most steps that count of any one part."""
+    """Returns the most steps that count for any single contributor."""
     steps = [part.steps for part in parts]
     members = {part.member for part in parts}
     steps_per_member = [median_low(p.steps for p in parts if p.member == each) for each in members]
@@ -78,8 +89,11 @@ def member_steps_limit(parts: Sequence[Contributor], config: NodeConfig, grouped
 def steps_limit(
     parent: Record | None, parts: Sequence[Contributor], config: NodeConfig, grouped: bool
 ) -> int:
-    """Returns the most steps that count of all parts together. In a run that counts by invite only
-    one part may be far beyond H, since a synchronizer can make up the others."""
+    """Returns the most steps that count for all contributors together.
+
+    In a run that counts by invite, only one contributor may be far beyond H, because a synchronizer
+    can invent the others.
+    """
     grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
     usual = len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped)
     if config.by_invite:
@@ -108,7 +122,10 @@ def norm_limit_after(
     is_final: bool = True,
     config: NodeConfig | None = None,
 ) -> float:
-    """Returns the norm limit of the next merge. A dense last one does not pass its headroom on."""
+    """Returns the norm limit of the merge that follows `parent`.
+
+    A dense last merge gets extra headroom, which it does not pass on to a merge after it.
+    """
     if parent is None:
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
@@ -120,7 +137,10 @@ def norm_limit_after(
 
 
 def validation_error(record: Record, config: NodeConfig, signer: Signer | None) -> str | None:
-    """Returns why the record is invalid in itself, or None. Signatures need a `signer`."""
+    """Returns why the record is invalid regardless of its parent, or None if it is valid.
+
+    The contributors' signatures are checked only if there is a `signer`.
+    """
     parts = record.contributors
     if len({part.peer for part in record.signers}) < len(record.signers):
         return "it lists a contributor twice"
@@ -152,12 +172,15 @@ def check_successor(parent: Record | None, record: Record, config: NodeConfig) -
 
 
 def _steps_floor(parts: Sequence[Contributor], config: NodeConfig, grouped: bool) -> int:
+    """Returns the steps that a contributor is expected to have: H, or H for a whole group."""
     return config.times.inner_steps * (GROUP_MAX if grouped and len(parts) > 2 else 1)
 
 
 def _planned_steps(num_parts: int, config: NodeConfig) -> int:
-    """Returns the steps that count in a planned period, however slow the other members are. They
-    are a small share of the run, so that no false claim ends it at once."""
+    """Returns the steps that always count in a planned period, however slow the others are.
+
+    They are at most a small share of the run, so that no false claim can end it at once.
+    """
     if not config.features.counts_planned_steps:
         return 0
     steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens

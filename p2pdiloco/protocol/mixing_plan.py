@@ -24,22 +24,28 @@ class Row:
 
 
 ALONE = Row(1.0, {})
-"""The row of the identity."""
+"""The row of a member that mixes with nobody."""
 Topology: TypeAlias = Callable[[PeerId, Collection[PeerId], int, str], Row]
 """Maps (me, members, round number, seed) to my row. The members include me, in any order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipPlan:
-    """The mixes of a round. `mix1` mixes parameters in the background. `mix2`, if set, mixes outer
-    gradients while the learner is blocked."""
+    """How the members mix in each round of gossip.
+
+    `mix1` mixes parameters in the background. `mix2`, if set, mixes outer gradients while the
+    learner is blocked.
+    """
 
     mix1: Topology
     mix2: Topology | None
     seed: str
     by_quorum: bool = False
-    """Whether Mix2 waits for a quorum and then the grace window. Otherwise it waits for all
-    partners: at most half a period, or a whole one for vectors in transit."""
+    """Whether Mix2 waits only for a quorum and then for the grace window.
+
+    Otherwise it waits for all partners, for at most half a period, or a whole period if their
+    vectors are in transit.
+    """
     mix2_fragments: frozenset[int] | None = None
     """The fragments that have tensors for Mix2; None means all."""
     sizes: MixSizes | None = None

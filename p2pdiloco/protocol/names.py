@@ -1,7 +1,8 @@
 """The names that nodes give themselves, for people to read.
 
-A name proves nothing, and two nodes may have the same. One may even look like another node's id,
-so a name is always shown beside its node's own short id. A node without a name sends its short id.
+A name proves nothing. Two nodes may have the same name, and a name may even look like another
+node's id. A name is therefore always shown beside its node's short id. A node without a name sends
+its short id instead.
 """
 
 import re
@@ -55,7 +56,7 @@ def name_and_id(peer: str, name: str) -> str:
 
 
 def with_names(text: str, names: Mapping[str, str]) -> str:
-    """Puts names beside the ids in a text, unless it has them. `names` has them by short id."""
+    """Adds the node's name to each id in a text that lacks it. `names` is keyed by short id."""
 
     def named(found: re.Match[str]) -> str:
         short = found[1]
@@ -72,6 +73,7 @@ def _normalized(text: str) -> str:
 
 
 def _problem(name: str) -> str | None:
+    """Returns why a normalized name is invalid, or None if it is valid."""
     if len(name) > NAME_LENGTH_MAX:
         return f"it has {len(name)} characters"
     kinds = "".join(unicodedata.category(char)[0] for char in name)

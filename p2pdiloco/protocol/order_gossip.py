@@ -12,7 +12,7 @@ from p2pdiloco.protocol.wire import ORDERS_AT_ONCE, Heartbeat, Ordered
 
 
 def take(node: CoreState, orders: Iterable[Order]) -> None:
-    """Adds orders to the log and passes on the new ones. Raises PeerError for a false one."""
+    """Adds orders to our log, and passes on the new ones. Raises PeerError for a forged order."""
     if node.orders is None:
         raise PeerError("an order in a run that takes none")
     new: list[Order] = []
@@ -36,13 +36,16 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Drops revoked keys from the view. The keys of a revoked invite are left to time out, since
-    the shell refuses them."""
+    """Drops revoked keys from the view.
+
+    The keys of a revoked invite need not be dropped. The shell refuses them, so they time out.
+    """
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 
 
 def _announce(node: CoreState, new: Sequence[Order]) -> None:
+    """Saves and logs new orders, and sends them to a few peers."""
     node.do(SaveOrders())
     for order in new:
         node.note(f"order {order.number} of the owner has arrived: {order.body.kind}")

@@ -1,7 +1,7 @@
-"""The owner's orders: a signed, numbered log that every member passes on.
+"""The owner's orders, which form a signed and numbered log that every member passes on.
 
-Each order stands on its own signature, and the log is their sorted set. If an owner restores a
-backup and uses a number twice, both orders therefore count, and the same on every node.
+Each order has its own signature, and the log is simply the sorted set of all orders. If an owner
+restores a backup and uses a number twice, both orders count, and every node sorts them alike.
 """
 
 import hashlib
@@ -17,13 +17,15 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import Count, Digest, PeerId, PeerText
 
 ORDERS_MAX = 4096
+"""The most orders in one run."""
 ORDER_BYTES_MAX = 60 * 1024
 """The largest order, which fits one message."""
 KEPT_MAX = 4096
+"""The most members that the revocation of an invite can exempt."""
 REVOKED_MAX = 64
 """The most members, or invites, that one order names."""
 TARGETS_MAX = 400
-"""The most fragments of a run."""
+"""The most targets in a rollback, which is the most fragments that a run can have."""
 
 _DOMAIN = b"p2pdiloco order\0"
 _FINGERPRINT_BYTES = 10
@@ -35,8 +37,10 @@ Verify = Callable[[PeerId, bytes, bytes], bool]
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
-    """Bans `members`, and all who show one of `invites` except for those that are `kept`. Those who
-    stay are listed because a time of admission could be backdated."""
+    """Bans `members`, and every node that shows one of `invites` and is not listed in `kept`.
+
+    The members that stay are listed one by one, because a time of admission could be backdated.
+    """
 
     members: Annotated[tuple[PeerText, ...], Field(max_length=REVOKED_MAX)] = ()
     invites: Annotated[tuple[InviteKey, ...], Field(max_length=REVOKED_MAX)] = ()
@@ -50,13 +54,16 @@ class Revocation:
 
 @dataclass(frozen=True, slots=True)
 class Amendment:
-    """All settings that differ from the spec, earlier amendments included. None is the spec's."""
+    """All settings that differ from the spec, including those of earlier amendments.
+
+    A setting of None keeps the spec's value.
+    """
 
     inner_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     muon_learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     outer_learning_rate: Annotated[float, Field(gt=0, le=10)] | None = None
     end_tokens: Count | None = None
-    """The run's new length; 0 is no end."""
+    """The run's new length in tokens, where 0 means that it has no end."""
     from_version: Count = 0
     """Merges before this version keep the earlier learning rates."""
     kind: Literal["amend"] = "amend"
@@ -75,7 +82,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Ends the wait for members. Only a run of protocol 8 knows it."""
+    """Ends the wait for a common start. Runs before protocol 8 do not have this order."""
 
     kind: Literal["start"] = "start"
 
@@ -89,14 +96,14 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Reverts every fragment to its target. Later merges have the order's number as *epoch*."""
+    """Takes every fragment back to its target. Later merges have the order's number as *epoch*."""
 
     targets: Annotated[tuple[Target, ...], Field(min_length=1, max_length=TARGETS_MAX)]
     kind: Literal["rollback"] = "rollback"
 
     @property
     def version(self) -> int:
-        """The version by which people name the state."""
+        """The version by which users refer to this state: the lowest of the targets."""
         return min(target.version for target in self.targets)
 
 
@@ -114,6 +121,7 @@ class Order:
 
     @property
     def rank(self) -> tuple[int, bytes]:
+        """The key by which the log is sorted."""
         return self.number, self.signature
 
     def bytes_to_sign(self, run_id: str) -> bytes:
@@ -127,7 +135,7 @@ _ORDER = TypeAdapter(Order)
 
 
 def unpack_order(data: bytes) -> Order:
-    """Checks shape and bounds, but not the signature. Raises PeerError."""
+    """Parses an order, and checks its shape and bounds but not its signature. Raises PeerError."""
     if len(data) > ORDER_BYTES_MAX:
         raise PeerError(f"an order of {len(data)} bytes; at most {ORDER_BYTES_MAX} are read")
     try:
@@ -137,6 +145,7 @@ def unpack_order(data: bytes) -> Order:
 
 
 def fingerprint(peer: str) -> bytes:
+    """Returns a short hash of a peer id."""
     return hashlib.blake2b(peer.encode(), digest_size=_FINGERPRINT_BYTES).digest()
 
 
@@ -144,15 +153,20 @@ _NO_AMENDMENT = Amendment()
 
 
 def amendment_of(order: Order | None) -> Amendment:
+    """Returns the order's amendment, or an empty amendment if the order is not one."""
     return order.body if order and isinstance(order.body, Amendment) else _NO_AMENDMENT
 
 
 def targets_of(order: Order | None) -> tuple[Target, ...]:
+    """Returns the order's target for each fragment, or nothing if the order is not a rollback."""
     return order.body.targets if order and isinstance(order.body, Rollback) else ()
 
 
 def applies_to(order: Order, version: int, epoch: int) -> bool:
-    """Whether an amendment applies to this version. After a later rollback it does to all."""
+    """Returns whether an amendment applies to this version.
+
+    After a later rollback, it applies to all versions.
+    """
     return amendment_of(order).from_version <= version or order.number < epoch
 
 
@@ -162,9 +176,10 @@ class OrderLog:
     def __init__(self, run_id: str, owner: PeerId, verify: Verify) -> None:
         self.orders: list[Order] = []
         self.checksum = 0
+        """A hash of the whole log, by which two nodes see whether their logs differ."""
         self.has_start = self.has_finish = False
         self.rollback: Order | None = None
-        """The newest order to go back."""
+        """The owner's newest rollback."""
         self._run_id, self._owner, self._verify = run_id, owner, verify
         self._known: set[Order] = set()
         self._amendments: list[Order] = []
@@ -180,7 +195,10 @@ class OrderLog:
         return order
 
     def add(self, order: Order) -> bool:
-        """Returns whether the order is new. Raises PeerError unless the owner has signed it."""
+        """Adds an order, and returns whether it is new.
+
+        Raises PeerError unless the owner signed it.
+        """
         if order in self._known:
             return False
         if not self._verify(self._owner, order.bytes_to_sign(self._run_id), order.signature):
@@ -194,7 +212,7 @@ class OrderLog:
         return True
 
     def revocation_of(self, peer: str, invite: str | None = None) -> Order | None:
-        """Returns the order that shuts out this peer, if it shows a certificate of `invite`."""
+        """Returns the order that bans this peer, by its key or by the `invite` that it shows."""
         if order := self._members.get(peer):
             return order
         closings = self._invites.get(invite, ()) if invite else ()
@@ -222,7 +240,10 @@ class OrderLog:
         return any(isinstance(order.body, Finish) for order in earlier)
 
     def after(self, length: int, checksum: int) -> Sequence[Order] | None:
-        """Returns what such a log lacks, or None if it is not a prefix of this one."""
+        """Returns the orders that a log with this length and checksum lacks.
+
+        Returns None if that log is not a prefix of ours.
+        """
         rest = self.orders[length:]
         return rest if checksum ^ _checksum(rest) == self.checksum else None
 

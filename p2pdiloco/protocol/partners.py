@@ -1,7 +1,8 @@
-"""Remembers the learners on other machines that have not said goodbye.
+"""Remembers a node's *partners*: the members on other machines that have not announced leaving.
 
-A node cannot tell whether a silent partner has gone, or whether it was away itself and the partner
-has trained on. So unlike the membership, this outlasts any silence, and a restart.
+A node cannot tell whether a silent partner has gone, or whether it was offline itself while the
+partner trained on. At the end of a run, such a partner may hold the final model. So unlike the
+membership, this list survives any silence, and a restart.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,23 +13,30 @@ from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.state import CoreState
 
 PARTNERS_MAX = 16
-"""Those that were heard last are kept. Any one of them can bring the swarm's model."""
+"""The most partners kept, preferring the recently heard. Any one can bring the swarm's model."""
 
 
 class Partner(NamedTuple):
+    """A partner's own name, and the tag of its machine."""
+
     name: str
     machine: int
 
 
 class Partners:
+    """The partners that this node knows."""
+
     def __init__(self, node: CoreState) -> None:
         self._node = node
         self._known: dict[PeerId, Partner] = {}
         self.invite_names: Mapping[PeerId, str] = {}
-        """At the bootstrap peer: the names that the owner has given."""
+        """At the bootstrap peer: the name that the owner gave to each member's invite."""
 
     def beat(self) -> None:
-        """Takes in the membership. One that left with another final model stays a partner."""
+        """Updates the partners from the membership.
+
+        A member that has left stays a partner if it ended with another model than ours.
+        """
         node, known = self._node, self._known
         for member in reversed(node.membership.last_heard(PARTNERS_MAX)):
             known.pop(member.peer, None)
@@ -56,6 +64,7 @@ class Partners:
         return sorted({self.invite_names.get(p) or shown_name(p, known[p].name) for p in peers})
 
     def count_machines(self, peers: Iterable[PeerId]) -> int:
+        """Returns the number of machines on which these partners run."""
         return len({self._known[peer].machine or peer for peer in peers if peer in self._known})
 
     def save(self) -> list[list[str | int]]:

@@ -1,4 +1,7 @@
-"""What a node knows of one fragment. Each fragment is an independent register."""
+"""What a node knows about one fragment.
+
+Each fragment is versioned and merged independently. The code calls its state a *register*.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -23,13 +26,15 @@ class Offer:
     synchronizer: PeerId
     opening: int
     preparing: bool = False
+    """Whether the shell has been asked to prepare the contribution."""
     report: ContributionReady | None = None
     parent: str = ""
+    """The digest of the record on which the round builds."""
     is_dense: bool = False
     upstream: PeerId | None = None
-    """The round's leader, if `synchronizer` is only its aggregator."""
+    """The round's real synchronizer, if `synchronizer` is only the aggregator of our group."""
     held_until: float | None = None
-    """When a slow learner answers, if its update is about to end."""
+    """When a slow learner will answer, if the answer is held back until its update ends."""
 
     @property
     def tokens(self) -> int:
@@ -38,7 +43,10 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class PendingCatchUp:
-    """A catch-up under way towards the last of `lineage`, which `source` told us of."""
+    """A catch-up that is under way.
+
+    It leads to the last record of `lineage`, as `source` sent it.
+    """
 
     catch_up: CatchUp
     lineage: tuple[Record, ...]
@@ -46,23 +54,27 @@ class PendingCatchUp:
 
     @property
     def target(self) -> int:
+        """The version at which the catch-up ends."""
         snapshot = self.catch_up.snapshot
         return self.lineage[-1].version if self.lineage else (snapshot.version if snapshot else 0)
 
     @property
     def is_news(self) -> bool:
-        """Whether it only applies the next merge."""
+        """Whether the catch-up only applies the next merge, as it does in normal operation."""
         return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
 
 
 class RevertCause(Enum):
+    """Why a fragment is being reverted."""
+
     UNSOUND = auto()
     """The lineage is discredited, or fails its check."""
     FINAL_MODEL = auto()
-    """At the run's end, the fragment is to be that of the sealed model, or else of our old one."""
+    """The run has ended, and the fragment must become part of the sealed model or our old one."""
     ABANDONED = auto()
-    """This node is convicted, and all others have left its lineage."""
+    """This node is proven faulty, and all other nodes have left its lineage."""
     ORDERED = auto()
+    """The owner has ordered a rollback."""
 
 
 @dataclass(slots=True)
@@ -72,60 +84,70 @@ class Revert:
     version: int
     reason: str
     deadline: float | None
-    """When the search ends, and the fragment stays as it is. An order of the owner has none."""
+    """When the search for an earlier state is given up. The owner's rollback has no deadline."""
     cause: RevertCause = RevertCause.UNSOUND
 
 
 @dataclass(slots=True)
 class FragmentProgress(Generic[RoundT]):
-    """A node's progress on one fragment. `chain` is None while it holds no state.
-
-    The learner has made `steps` on version `installed`, and was last given the head with the digest
-    `handed`. `fence` is the highest (term, attempt) seen. `asked` is the peer whose records after
-    `asked_after` we have awaited since `asked_at`, and `pursuit` the catch-up under way.
-    """
+    """A node's progress on one fragment, also called the fragment's *register*."""
 
     index: int
     chain: Chain | None = None
+    """The records of our lineage, or None while we hold no state of the fragment."""
     installed: int | None = None
+    """The version that the learner holds."""
     handed: str | None = None
+    """The digest of the head that was last sent to the learner."""
     steps: int = 0
+    """The inner steps that the learner has taken on version `installed`."""
     fence: tuple[int, int] = (0, 0)
+    """The highest (term, attempt) that we have seen."""
     offer: Offer | None = None
+    """Our contribution to the newest round that has asked for one."""
     round: RoundT | None = None
+    """The round that this node leads, as synchronizer or as aggregator."""
     opened_at: float = float("-inf")
     """When we last opened a round, so that a failing fragment does not starve the others."""
     reopen_at: float = float("-inf")
     """The earliest time for another round after a failed one."""
     pursuit: PendingCatchUp | None = None
+    """The catch-up that is under way."""
     asked: PeerId | None = None
+    """The peer whose records after version `asked_after` we have awaited since `asked_at`."""
     asked_after: int = 0
     asked_at: float = 0.0
     retry_at: float = 0.0
+    """The earliest time for another catch-up after a failed one."""
     failures: int = 0
+    """The number of consecutive catch-ups that have failed."""
     distrusted: bool = False
     """Whether our state is corrupt or differs from a record's digest, and needs a snapshot."""
     damaged: int = 0
     """How often our own state was found damaged in memory."""
     mended_at: float | None = None
-    """When it was last replaced after that."""
+    """When a distrusted state was last replaced."""
     doubted: str | None = None
-    """The digest of that record. If another's state misses it too, the record is wrong."""
+    """The digest of a record whose merge did not lead from our state to the state that it names.
+
+    We suspect our own state first. If a reloaded state fails in the same way, the record is wrong.
+    """
     disbelieved: str | None = None
     """The digest of a record that was found wrong, and is no longer followed."""
     due_since: float | None = None
+    """Since when the fragment has been due without being merged."""
     median_done: tuple[int, float] = (-1, 0.0)
-    """The version on which the median learner was last seen to be done with its share, and when."""
+    """The last version on which the median learner was seen to finish its share, and when."""
     asks_for_time: bool = False
     """Whether a merge of this fragment would now disturb the machine's other work."""
     installed_at: float = 0.0
     loss_then: float | None = None
     """The learner's loss when it received `installed`."""
     paced: tuple[str, int] = ("", 0)
-    """A cache: the digest of a head, and by how many steps it was behind schedule."""
+    """A cache for `CoreState.offset`: the digest of a head, and the offset that follows from it."""
     news_of: int = -1
     news_at: float = 0.0
-    """When a heartbeat first spoke of the version `news_of`."""
+    """When a heartbeat first announced the version `news_of`."""
     newest_seen: int = -1
     """The newest version that anybody holds, as far as we know."""
     offered_for: int = 0
@@ -137,22 +159,23 @@ class FragmentProgress(Generic[RoundT]):
     successor: Record | None = None
     """The witnessed merge that was last seen to follow our head."""
     first_try: tuple[int, float] = (-1, 0.0)
-    """The version on which we last wanted a round with a second member, and since when."""
+    """The last version on which we wanted a round with a second member, and when we first did."""
     has_skipped_install: bool = False
-    """Whether the learner only counts as having `handed`; see `SkipInstall`."""
+    """Whether the learner is only treated as if it held `handed`; see `SkipInstall`."""
 
     @property
     def version(self) -> int:
+        """The version of our state, or -1 if we hold none."""
         return self.chain.version if self.chain else -1
 
     def gains_from(self, weight: Weight) -> bool:
-        """Whether it is worth asking for a lineage of this weight."""
+        """Returns whether it is worth asking for a lineage of this weight."""
         if self.chain is None or self.revert:
             return True
         return weight > self.chain.weight or (self.distrusted and weight == self.chain.weight)
 
     def gains_from_head(self, head: Head) -> bool:
-        """Whether it is worth asking for the lineage that a heartbeat announces."""
+        """Returns whether it is worth asking for the lineage that a heartbeat announces."""
         chain = self.chain
         if head.version < 0 or chain is None:
             return head.version >= 0
@@ -166,5 +189,5 @@ class FragmentProgress(Generic[RoundT]):
 
     @property
     def busy(self) -> bool:
-        """Whether the replica's state of this fragment is being changed or asked for."""
+        """Whether a catch-up, or a request for records, is under way."""
         return self.pursuit is not None or self.asked is not None

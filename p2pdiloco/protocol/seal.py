@@ -1,8 +1,8 @@
 """Decides whose seal a node obeys at the end of a run.
 
-The bootstrap peer *seals* a final model. A member that returns later takes that model, however much
-it has trained alone. Only a heavier model that is confirmed breaks the seal, since the bootstrap
-peer may have missed the real end.
+The bootstrap peer *seals* its model once that is final. A member that returns later adopts the
+sealed model, however much it has trained alone. Only a heavier model that is confirmed breaks the
+seal, because the bootstrap peer may have missed the real end of the run.
 """
 
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ def sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerI
 
 
 def has_lapsed(node: CoreState) -> bool:
-    """Whether the sealer has fallen silent, or this node no longer holds what it has sealed."""
+    """Returns whether the sealing peer has fallen silent, or our own sealed model is incomplete."""
     sealer = node.end.sealed_by
     if sealer == node.me:
         return not node.has_whole_model

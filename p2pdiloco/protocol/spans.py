@@ -1,4 +1,4 @@
-"""A set of integers, kept as sorted ranges that neither overlap nor touch."""
+"""Sets and sequences of integers, stored as ranges. `dealer.py` uses them for blocks of data."""
 
 import struct
 from bisect import bisect_left, bisect_right
@@ -9,8 +9,11 @@ Span = tuple[int, int]
 
 
 class Spans:
+    """A set of integers, kept as sorted spans that neither overlap nor touch."""
+
     def __init__(self, spans: Iterable[Span] = ()) -> None:
         self._edges: list[int] = []
+        """The start and stop of every span, in order. A start has an even index."""
         for span in spans:
             self.add(span)
 
@@ -31,7 +34,7 @@ class Spans:
             self._edges[i:j] = [start][i % 2 :] + [stop][j % 2 :]
 
     def around(self, number: int) -> Span:
-        """Returns the span that has this number, which must be in the set."""
+        """Returns the span that contains this number, which must be in the set."""
         return self[bisect_right(self._edges, number) // 2]
 
     def gaps(self, span: Span) -> list[Span]:
@@ -85,6 +88,7 @@ def packed(spans: Iterable[Span]) -> bytes:
 
 
 def unpacked(data: bytes) -> tuple[Span, ...]:
+    """Inverts `packed`."""
     return tuple(struct.iter_unpack("<QQ", data[: len(data) - len(data) % 16]))
 
 
@@ -94,5 +98,6 @@ def flattened(spans: Iterable[Span]) -> tuple[int, ...]:
 
 
 def unflattened(numbers: Sequence[int]) -> list[Span]:
+    """Inverts `flattened`, and leaves out empty spans."""
     pairs = zip(numbers[::2], numbers[1::2], strict=False)
     return [(start, start + length) for start, length in pairs if length > 0]

@@ -1,7 +1,8 @@
 """Detects a stalled learner, such as an idle notebook or a hung process.
 
-Until its next step it has no speed, like a learner that is not running. Every strategy, and every
-release, leaves those out when it plans its rounds and decides which are due.
+A stalled learner reports a speed of zero until its next step, like a learner that is not running.
+Every strategy of every release leaves such learners out when it plans rounds and decides which are
+due.
 """
 
 from p2pdiloco.protocol import events
@@ -10,15 +11,21 @@ from p2pdiloco.protocol.state import CoreState
 STILL_STEPS, STILL_MIN_S = 10, 5.0
 """A learner stands still once it has finished no step for both of these."""
 STILL_MIN_FIXED_S = 20.0
-"""Without a plan, a learner that misses a round loses its period, so an evaluation gets longer."""
+"""Replaces `STILL_MIN_S` with fixed rounds, so that an evaluation does not count as a stall.
+
+In such runs, a learner that misses a round loses the work of its whole period.
+"""
 PATIENCE_S = 60.0
 """The extra time for a learner's first step, and for its last answer at the end of the run."""
 
 
 def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
-    """Updates whether the learner is stalled; call it after each event. `is_held` says that the
-    learner is made to wait. One that rests must still take in the merges. One that hangs in an
-    evaluation is ended by its daemon."""
+    """Updates whether the learner is stalled. Call it after each event.
+
+    `is_held` means that the learner is being made to wait, which is not a stall. Neither is
+    resting, as long as the learner still takes in the merges. An evaluation never counts as a stall
+    either, because the daemon ends a learner that hangs in one.
+    """
     rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
     is_scoring = node.learner.scoring_since is not None
     if is_held or rests or is_scoring or _shows_life(node, event):
@@ -31,14 +38,17 @@ def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
 
 
 def _shows_life(node: CoreState, event: events.Event) -> bool:
-    """Whether an event shows progress. At the end of the run a learner only answers."""
+    """Returns whether the event shows that the learner is active.
+
+    At the end of the run a learner takes no more steps, so its answers count instead.
+    """
     if isinstance(event, events.FragmentInstalled | events.ContributionPrepared):
         return node.is_ending
     return isinstance(event, events.StepsDone | events.LearnerStarted | events.LoopEnded)
 
 
 def _stands_still(node: CoreState) -> bool:
-    """Whether the learner is stalled. In an RL run it may wait for as long as its rollouts take."""
+    """Returns whether the learner is stalled. In RL it never is, since it waits for rollouts."""
     if not node.learner_alive or node.settling or node.config.rolls_out:
         return False
     step_s = node.standstill.step_s_before if node.standstill.is_stalled else node.step_s

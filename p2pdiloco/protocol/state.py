@@ -1,4 +1,8 @@
-"""The state that all parts of a node share."""
+"""The state that all parts of a node's core share, and the questions that they ask of it.
+
+`CoreState` holds the fragments, the membership and the ledger, and collects the actions that the
+parts request. A strategy may extend it, as `QuorumState` does.
+"""
 
 import random
 import statistics
@@ -30,26 +34,33 @@ from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, head_of
 
 ROUNDS_KEPT = 20
-"""The number of ended rounds that the page shows."""
+"""The number of recent rounds that the status page shows."""
 STRIKE_S = 30.0
 """A peer that sent invalid data is ignored for this long, doubled with each further strike."""
 STRIKE_MAX_S = 3600.0
 RETRY_S = 0.5
 """The pause before a peer that has failed to serve is asked again, or a failed catch-up is retried.
-It doubles with each failure in a row, up to `RETRY_MAX_S`."""
+
+It doubles with each failure in a row, up to `RETRY_MAX_S`.
+"""
 RETRY_MAX_S = 15.0
 IDLE_S = 60.0
-"""A synchronizer that timed out is skipped at once for this long, doubled each time, so that an
-unresponsive peer does not cost a timeout in every term that it leads."""
+"""A synchronizer that has timed out is skipped for this long, doubled with each further timeout.
+
+Otherwise an unresponsive peer would cost a timeout in every term that it leads.
+"""
 IDLE_MAX_S = 3600.0
 ASIDE_S = 600.0
-"""A node on which the owner's code fails stays out of the rounds for this long, and tries again."""
+"""A node on which the owner's code fails stays out of the rounds for this long."""
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
 NET_STEP_SMOOTHING = 1 / 16
-"""The batch should not change with a few long examples."""
+"""The weight of a new step time in `net_step_s`, so that a few long examples change no batch."""
 REFUSALS_KEPT = 64
-"""The most reasons kept, since they may quote peers. The rarest are counted together."""
+"""The most reasons for refusals that are kept, since they may quote peers.
+
+Beyond this number, the rarest reasons are counted together.
+"""
 
 
 class Condition(Enum):
@@ -83,18 +94,21 @@ class RoundOutcome:
 
 @dataclass
 class Trial:
-    """The check of unwitnessed work that is under way. Only `ModelCheck` changes it."""
+    """The trial of unwitnessed work that is under way. Only `ModelCheck` changes it."""
 
     heads: dict[int, Head] = field(default_factory=dict)
     """For each fragment that is following unchecked work, its head before that work."""
     unchecked: dict[str, Record] = field(default_factory=dict)
-    """That work, by digest."""
+    """The records of the unchecked work, by digest."""
     awaited: set[int] = field(default_factory=set)
     """The fragments whose unwitnessed work has yet to be fetched."""
     is_put_off: bool = False
     """Whether the check waits for this node's learner, which is paused, idle or starting."""
     refusal: str = ""
-    """Why this node last refused unwitnessed work, until it takes that or a witnessed merge."""
+    """Why this node last refused unwitnessed work.
+
+    A passed trial or a witnessed merge clears it.
+    """
     refuses_until: float = float("-inf")
     """Until when heartbeats say that this node refuses some unwitnessed work."""
 
@@ -106,36 +120,37 @@ class Trial:
 
 @dataclass(kw_only=True)
 class LineageChange:
-    """The replacement of this node's model that is under way. `LineageChanges` keeps it."""
+    """The replacement of this node's model by another lineage. `LineageChanges` maintains it."""
 
     tokens_before: int
-    """The progress of the old model."""
+    """The merged tokens of the old model."""
     epoch: int | None
-    """The owner's rollback that the old model obeys; None if a rollback has ruled it out."""
+    """The epoch of the old model, or None if the owner's rollback has ruled that model out."""
     active_at: float
-    """When a missing fragment was last being fetched, or on offer."""
+    """When a missing fragment was last being fetched, or was last offered by a member."""
     donor: PeerId | None = None
     has_arrived: dict[int, bool] = field(default_factory=dict)
     """For each fragment that has begun to move, whether it has reached its donor's head."""
     judged: set[int] = field(default_factory=set)
-    """The fragments whose records the donor has shown."""
+    """The fragments for which the donor has sent its records."""
     is_given_up: bool = False
     """Whether the node is returning to the old model."""
 
 
 @dataclass
 class LearnerView:
-    """What the core knows of its learner and has told it, mostly by way of `learner.py`."""
+    """What the core knows about its learner and has told it. `learner.py` maintains most of it."""
 
     stepped_at: float = float("-inf")
+    """When the learner last finished a step, or was last known to be waiting."""
     is_resting: bool = False
-    """Whether it has used its `Allowance` or ended its loop, and waits for a merge."""
+    """Whether the learner has used up its `Allowance` or ended its loop, and waits for a merge."""
     busy_until: float = float("-inf")
-    """When the update should end that was under way as it was told to rest."""
+    """The expected end of the update that was under way when the learner was told to rest."""
     scoring_since: float | None = None
-    """When the evaluation began that it has stopped for."""
+    """When the learner's current evaluation began, or None if it is not evaluating."""
     excused_until: float = float("-inf")
-    """Until when heartbeats say that it evaluates; see `learner.scoring_changed`."""
+    """Until when heartbeats say that the learner is evaluating; see `learner.scoring_changed`."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     at_loop_end: Totals | None = None
@@ -143,24 +158,26 @@ class LearnerView:
     amendment: Amendment = field(default_factory=Amendment)
     steering: SteerLearner = field(default_factory=SteerLearner)
     overhead_s: float = 0.0
+    """The fixed cost of an update, which does not grow with its batch."""
     net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
-    """The fixed cost of an update, and the time of a step without it."""
+    """The average time of a step without that fixed cost."""
     run_tokens: float = 0.0
-    """The progress that its rates follow: the merged tokens, and an estimate of those under way."""
+    """The progress that the learning rates follow: merged plus estimated unmerged tokens."""
 
 
 @dataclass
 class Standstill:
-    """Whether the learner is stalled, and its last sign of life. `standstill.py` keeps it."""
+    """Whether the learner is stalled, and its last sign of life. `standstill.py` maintains it."""
 
     is_stalled: bool = False
     active_at: float = 0.0
     step_s_before: float = 0.0
+    """The step time from before the stall, which is restored afterwards."""
 
 
 @dataclass
 class RunEnd:
-    """How far this node is in ending the run. `Ending` keeps it."""
+    """How far this node has come in ending the run. `Ending` maintains it."""
 
     stage: EndStage = EndStage.TRAINING
     since: float | None = None
@@ -168,7 +185,7 @@ class RunEnd:
     agreed: list[str] = field(default_factory=list)
     """The digests of the heads that another node was last seen to end with."""
     confirmed: list[str] = field(default_factory=list)
-    """The same for the nodes of other machines."""
+    """The digests of the heads that a node on another machine was last seen to end with."""
     sealed_by: PeerId | None = None
     """The bootstrap peer, once it holds the final model. No other peer is followed then."""
 
@@ -185,7 +202,10 @@ class RunEnd:
 
 
 Lease = tuple[PeerId | None, int, int]
-"""The (synchronizer, term, attempt) of a fragment's next version; None if there is no candidate."""
+"""The (synchronizer, term, attempt) of a fragment's next version.
+
+The synchronizer is None if there is no candidate.
+"""
 
 
 @dataclass
@@ -202,26 +222,34 @@ class CoreState:
     pacer: Pacer
     clocks: Clocks = field(default_factory=Clocks)
     refusals: Counter[str] = field(default_factory=Counter)
+    """How often this node has refused something, by reason."""
     rounds: deque[RoundOutcome] = field(default_factory=lambda: deque(maxlen=ROUNDS_KEPT))
     merges: int = 0
+    """The number of merges that this node has applied since it started."""
     step_s: float = 0.0
+    """The time of our learner's inner step, or 0 while it is not stepping."""
     tokens_per_s: float = 0.0
     loss: float | None = None
     uplink_mb_s: float = 0.0
     learner_alive: bool = False
     settling: bool = False
+    """Whether the node has been asked to join no more rounds; see `SettleAsked`."""
     gone: bool = False
+    """Whether the node has left the run."""
     strikes: Backoff = field(default_factory=lambda: Backoff(STRIKE_S, STRIKE_MAX_S))
+    """The peers that are banned for sending invalid data."""
     idle: Backoff = field(default_factory=lambda: Backoff(IDLE_S, IDLE_MAX_S))
     """The synchronizers that timed out although they were alive."""
     unhelpful: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
+    """The donors that have failed to serve records or states."""
     failed_spreaders: Backoff = field(default_factory=lambda: Backoff(RETRY_MAX_S, IDLE_MAX_S))
     """The peers that were asked to pass on a merge, and did not."""
     out: list[Action] = field(default_factory=list)
+    """The actions that `Node.handle` will return for the current event."""
     _whole: bool = False
-    """Whether we have held every fragment; a state may be replaced, but is never dropped."""
+    """Whether we have every fragment. That stays true, as a state is replaced but never dropped."""
     clock_offset_s: float = 0.0
-    """The wall clock's seconds since 1970, less `now`."""
+    """The difference between the wall clock, in seconds since 1970, and `now`."""
     plan: RoundPlan | None = None
     """The period and density of an adaptive run, from the first step of any learner on."""
     orders: OrderLog | None = None
@@ -249,17 +277,19 @@ class CoreState:
     # Kept by `CommonStart`.
     awaits_start: bool = False
     awaited: str = ""
-    """A sentence on who is waited for."""
+    """A sentence that tells the user whom the start is waiting for."""
 
     # Kept by the strategy, and `reading` by the dealer.
     aside_until: float = float("-inf")
+    """Until when this node stays out of the rounds, because the owner's code has failed on it."""
     cannot_help: bool = False
-    """Whether this node only follows, as its uplink would cost more than its work adds."""
+    """Whether this node only follows the merges, because its uplink is too slow to contribute."""
     going_back: set[int] = field(default_factory=set)
     """The fragments that have yet to reach a lineage that obeys the owner's rollback."""
     tally: Tally = field(default_factory=Tally)
     """In a run that gossips and takes orders: the token-fragments of all finished rounds."""
     reading: Reading | None = None
+    """The report on blocks of data that our heartbeats carry."""
 
     def __post_init__(self) -> None:
         self.started_at = self.now
@@ -277,7 +307,7 @@ class CoreState:
         return is_still and self.change is None
 
     def returns_to_fallback(self, fragment: int) -> bool:
-        """Whether a reload of the fragment from our disk takes the fallback, if there is one."""
+        """Returns whether reloading the fragment from our disk takes the fallback, if any."""
         if fragment in self.going_back:
             return False
         return self.change is None or self.change.is_given_up or fragment in self.trial.heads
@@ -294,6 +324,7 @@ class CoreState:
 
     @property
     def is_ending(self) -> bool:
+        """Whether the run has reached its end, which includes the time after it has finished."""
         return self.end.since is not None
 
     @property
@@ -307,7 +338,7 @@ class CoreState:
         return self.awaits_start or self.is_ending
 
     def shares_machine(self, heartbeat: Heartbeat | None) -> bool:
-        """Whether the sender runs on this machine, and so is away whenever this node is."""
+        """Returns whether the sender runs on this machine, and so is offline whenever we are."""
         return heartbeat is not None and 0 != heartbeat.machine == self.config.machine
 
     @property
@@ -317,7 +348,7 @@ class CoreState:
         return any(m and m.alive(self.now) and self.shares_machine(m.heartbeat) for m in known)
 
     def is_separate_observer(self, peer: PeerId) -> bool:
-        """Whether the peer does not train, and shares its machine with no member that does."""
+        """Returns whether the peer does not train, and has no training member on its machine."""
         member = self.membership.members.get(peer)
         heartbeat = member.heartbeat if member else None
         if heartbeat is None or not heartbeat.is_observer or self.shares_machine(heartbeat):
@@ -332,13 +363,16 @@ class CoreState:
         return self.credentials.get(peer)
 
     def invite_of(self, peer: PeerId) -> str:
-        """Returns the member that a key belongs to: the invite of its credential, else the key."""
+        """Returns the invite that a key belongs to, or the key itself if it has no credential."""
         credential = self.credential_of(peer)
         return credential.invite if credential else peer
 
     def member_of(self, peer: PeerId) -> PeerId:
-        """Returns the name under which a key is counted. Another invite counts once, and each key
-        of our own by itself, so that those who share one can meet a quorum."""
+        """Returns the name under which a key is counted as a member.
+
+        All keys of another invite count as one member. Each key of our own invite counts
+        separately, so that nodes which share an invite can meet a quorum.
+        """
         credential = self.credentials.get(peer) if self.has_several_invites else None
         if credential is None or credential.invite == self.invite_of(self.me):
             return peer
@@ -348,7 +382,7 @@ class CoreState:
         return len(set(map(self.member_of, peers)))
 
     def proof_against(self, peer: PeerId) -> Record | None:
-        """Returns a false record that this key has signed, or another of its invite."""
+        """Returns a false record signed by this key, or by another key of the same invite."""
         if peer in self.proofs or not self.has_several_invites:
             return self.proofs.get(peer)
         invite = self.invite_of(peer)
@@ -359,7 +393,7 @@ class CoreState:
 
     @property
     def rollback(self) -> Order | None:
-        """The owner's newest order to go back."""
+        """The owner's newest rollback, if it is valid for this run."""
         order = self.orders.rollback if self.orders and self.config.by_invite else None
         return order if order and len(targets_of(order)) == len(self.registers) else None
 
@@ -369,7 +403,7 @@ class CoreState:
         return order.number if (order := self.rollback) else 0
 
     def obeys(self, fragment: int, head: Head) -> bool:
-        """Whether a lineage with this head may be followed under the owner's newest rollback."""
+        """Returns whether the owner's newest rollback allows a lineage with this head."""
         if (order := self.rollback) is None:
             return not head.epoch
         return head.epoch == order.number or head.digest == targets_of(order)[fragment].digest
@@ -382,7 +416,7 @@ class CoreState:
 
     @property
     def times(self) -> SyncTimes:
-        """H and tau as they are now."""
+        """The current H and tau, from the plan if there is one and otherwise from the spec."""
         return self.plan.times if self.plan else self.config.times
 
     @property
@@ -390,6 +424,7 @@ class CoreState:
         return self.config.me
 
     def do(self, *actions: Action) -> None:
+        """Requests actions from the shell. `Node.handle` returns them after the current event."""
         self.out.extend(actions)
 
     def send(self, peer: PeerId, message: Message) -> None:
@@ -419,11 +454,11 @@ class CoreState:
             raise PeerError(f"fragment {fragment}; the run has {len(self.registers)}")
 
     def cooled_down(self, peer: PeerId) -> bool:
-        """Whether the peer is neither banned nor flagged as faulty."""
+        """Returns whether the peer is neither banned nor flagged as faulty."""
         return self.strikes.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def may_follow(self, peer: PeerId) -> bool:
-        """Whether the peer's heads are worth asking for. The strategy judges what it offers."""
+        """Returns whether to ask for the peer's heads. The strategy then judges what it offers."""
         if not self.cooled_down(peer) or self.end.sealed_by not in (None, peer):
             return False
         member = self.membership.members.get(peer) if self.is_ending else None
@@ -431,14 +466,18 @@ class CoreState:
         return not (heads and self.would_reopen(min(head.tokens_total for head in heads)))
 
     def would_reopen(self, tokens_total: int) -> bool:
-        """Whether a lineage of so many tokens would take a sound, confirmed model below the end.
-        Such a lineage may replace ours only once it has been trained to the end too."""
+        """Returns whether adopting a lineage of this many tokens would reopen a finished run.
+
+        That is so if the lineage is short of the end, while our own model is sound and confirmed.
+        Such a lineage may replace ours only once it has been trained to the end too.
+        """
         if self.config.gossip or (self.orders and self.orders.has_finish):
             return False  # The end does not depend on the lineage.
         is_short = tokens_total < (self.end_tokens or 0)
         return is_short and self.is_confirmed and not any(r.distrusted for r in self.registers)
 
     def may_ask(self, peer: PeerId) -> bool:
+        """Returns whether we may follow the peer, and are not backing off from it as a donor."""
         return self.may_follow(peer) and self.unhelpful.over(peer, self.now)
 
     def better_heads(self, register: FragmentProgress) -> list[Head]:
@@ -465,6 +504,7 @@ class CoreState:
 
     @property
     def stands_aside(self) -> bool:
+        """Whether this node stays out of the rounds, because the owner's code has failed on it."""
         return self.now < self.aside_until
 
     @property
@@ -479,7 +519,7 @@ class CoreState:
 
     @property
     def num_learners(self) -> int:
-        """The number of nodes that train or may soon, with this one. This scans the whole view."""
+        """The number of nodes that train or soon may, including us. This scans the whole view."""
         donors = self.config.genesis_donors
         return 1 + sum(
             m.alive(self.now) and not m.heartbeat.is_observer
@@ -492,12 +532,12 @@ class CoreState:
         return self.membership.is_alive(peer, self.now)
 
     def with_capped_speeds(self, ready: Heard) -> Heard:
-        """Returns one heartbeat of each member, with its claimed speed capped."""
+        """Returns the heartbeats to plan with. `QuorumState` caps the speeds that they claim."""
         return ready
 
     @property
     def least_steps(self) -> int:
-        """The steps of an update that suit what it costs our learner; 1 until that is measured."""
+        """The steps per update that suit our learner, or 1 until its cost has been measured."""
         if (step_s := self.learner.net_step_s.value) is None:
             return 1
         cost = UpdateCost(self.learner.overhead_s, step_s)
@@ -510,7 +550,7 @@ class CoreState:
         return self.learner.steering.batch_factor * self.step_s
 
     def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
-        """Returns `least_steps` of the fastest learner, whose claim is bounded as its choice is."""
+        """Returns the fastest learner's `least_steps`, capped at the most that it could choose."""
         learners = [(self.step_s, self.least_steps), *((h.step_s, h.least_steps) for h in heard)]
         step_s, steps = min((each for each in learners if each[0]), default=(0.0, 1))
         return min(max(1, steps), self.config.batch_rule.most_steps(self._run_steps(step_s)))
@@ -529,7 +569,7 @@ class CoreState:
 
     @property
     def last_merge_s(self) -> float:
-        """The time that the uploads of the run's last merges may take beyond the usual."""
+        """The extra time that the uploads of the run's last merges may take."""
         return 0.0
 
     def attempt(self, register: FragmentProgress) -> int:
@@ -541,10 +581,11 @@ class CoreState:
         return 0.0
 
     def should_skip_install(self, register: FragmentProgress) -> bool:
-        """Whether the learner stays on the head's parent, so that its work can be offered."""
+        """Returns whether the learner stays on the head's parent, so that its work is offered."""
         return False
 
     def local_steps(self, register: FragmentProgress) -> int:
+        """Returns the learner's steps on our current version, or 0 if it holds another version."""
         return register.steps if register.installed == register.version else 0
 
     def offset(self, register: FragmentProgress) -> int:

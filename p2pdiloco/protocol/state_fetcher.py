@@ -1,7 +1,7 @@
-"""Asks donors for a fragment's state: at first, when behind, or if damaged.
+"""Asks donors for a fragment's state, when the node joins, falls behind, or finds it damaged.
 
-Each fragment has at most one request and one catch-up under way, and a failure backs off. The
-strategy decides which of a donor's states to trust.
+Each fragment has at most one request and one catch-up under way, and a failure leads to a backoff.
+Each strategy has a subclass, which decides which of a donor's states to trust.
 """
 
 from p2pdiloco.display import short_id
@@ -15,17 +15,24 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
 CATCH_UPS_MAX = 4
-"""The most concurrent requests and catch-ups, which bounds a joiner's memory and downlink. An
-adaptive run allows this many for whole states, and as many for merges."""
+"""The most concurrent requests and catch-ups, which bounds a joining node's memory and downlink.
+
+An adaptive run allows this many for snapshots, and as many again for merges.
+"""
 REPLAY_TRIES = 3
-"""In an adaptive run, a replay fails this often in a row before a snapshot is fetched instead,
-which weighs as much as sixty sparse merges."""
+"""In an adaptive run, a replay of merges is tried this often before a snapshot is fetched.
+
+A snapshot is as large as sixty sparse merges.
+"""
 DONORS_MAX = 8
+"""The most donors that one catch-up tries."""
 ANSWER_S = 20.0
 """A request times out after this, so that a slow donor does not keep us from asking others."""
 
 
 class StateFetcher:
+    """Requests records from donors, and handles the failures of requests and catch-ups."""
+
     def __init__(self, node: CoreState):
         self.node = node
 
@@ -52,15 +59,17 @@ class StateFetcher:
         self._fetch(register, peer, max(0, register.version - depth))
 
     def may_replay(self, register: FragmentProgress) -> bool:
-        """Whether to count on the donors still having the merges that we lack."""
+        """Returns whether to try replaying the missing merges, which donors may no longer have."""
         return register.failures < (REPLAY_TRIES if self.node.config.adaptive else 1)
 
     def _is_full(self, register: FragmentProgress | None = None) -> bool:
-        """Whether the limit on concurrent downloads is reached, for the kind that the register
-        needs, or without one for merges. Later heartbeats announce again what is skipped.
+        """Returns whether the limit on concurrent downloads is reached.
 
-        States and merges are limited separately. A state may take minutes, in which the fragments
-        that we hold would drop out of the donors' logs.
+        An adaptive run limits snapshots and merges separately. A snapshot may take minutes, during
+        which the merges of our other fragments would drop out of the donors' logs. The answer is
+        for the kind of download that `register` needs, or for merges if it is None.
+
+        A download that is skipped is not lost, because later heartbeats announce it again.
         """
         busy = [r for r in self.node.registers if r.busy]
         if self.node.config.adaptive and len(busy) < 2 * CATCH_UPS_MAX:
@@ -69,6 +78,7 @@ class StateFetcher:
         return len(busy) >= CATCH_UPS_MAX
 
     def _needs_state(self, register: FragmentProgress) -> bool:
+        """Returns whether the fragment is downloading a snapshot, or will have to."""
         if register.pursuit:
             return register.pursuit.catch_up.snapshot is not None
         return register.chain is None or register.distrusted or not self.may_replay(register)
@@ -96,11 +106,14 @@ class StateFetcher:
         self.ask(register, node.me)
 
     def _distrust(self, register: FragmentProgress) -> None:
-        """Marks the state as diverged. The learner may hold the same corrupt values, so it will be
-        installed again."""
+        """Marks the fragment's state as unusable until it is reloaded.
+
+        The learner may hold the same corrupt values, so it will be given the fragment again.
+        """
         register.distrusted, register.handed = True, None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
+        """Backs off from the fragment and its donor, and gives the learner the version reached."""
         node, register = self.node, self.node.registers[event.fragment]
         pursuit, register.pursuit = register.pursuit, None
         assert pursuit, f"fragment {event.fragment} was not being caught up"

@@ -1,6 +1,7 @@
-"""Steers the learner's batch and learning rates by the run's progress.
+"""Adjusts the learner's batch size and learning rates to the plan and to the run's progress.
 
-The progress is in tokens, so the decay ends with the run however many members come and go.
+Progress is counted in tokens, so the decay of the rates ends with the run, however many members
+come and go.
 """
 
 import math
@@ -11,7 +12,7 @@ from p2pdiloco.protocol.state import CoreState
 DECAY_SHARE = 0.8
 """The rates fall linearly to zero over this last share of the run."""
 DECAY_LEVELS = 256
-"""They take this many values, so that a fast learner is not sent a command at each step."""
+"""The decay has this many levels, so that a fast learner is not sent a command at each step."""
 
 
 def decay_at(tokens: float, end_tokens: int | None) -> float:
@@ -35,8 +36,11 @@ def steer(node: CoreState, tokens_merged: int) -> None:
 
 
 def _tokens_unmerged(node: CoreState) -> float:
-    """Estimates the swarm's unmerged tokens from ours, and from our part in the last merge. The
-    speeds in heartbeats are not used, since one false claim would end everybody's learning."""
+    """Estimates the swarm's unmerged tokens from our own, and from our part in the last merge.
+
+    The speeds in heartbeats are not used. One false claim could otherwise decay everybody's
+    learning rate to nothing.
+    """
     current = [r for r in node.registers if r.chain and r.installed == r.version]
     if not current:
         return 0.0

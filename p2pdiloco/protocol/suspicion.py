@@ -1,8 +1,9 @@
-"""Turns noisy findings into suspicions, and shared suspicions into verdicts.
+"""Turns a node's noisy findings into suspicions, and the swarm's suspicions into accusations.
 
-One finding proves little, so each node adds up its own (a CUSUM test; Page, 1954). Heartbeats carry
-the suspicions. A member counts as faulty only if more than a third of the swarm suspects it, so
-fewer faulty members than that cannot frame an honest one.
+A single finding proves little, so each node adds up its own findings about each member (a CUSUM
+test; Page, 1954). Once the sum is high enough, the node announces a *suspicion* in its heartbeats.
+A member is flagged as faulty only if more than a third of the swarm suspects it, so a smaller group
+of faulty members cannot frame an honest one.
 """
 
 from collections import Counter
@@ -25,10 +26,13 @@ DESCRIPTIONS: Mapping[Fault, str] = {
 SUSPECT_AT = 1.0
 """A suspicion begins at this much evidence, and ends when none is left."""
 EVIDENCE_MAX = 2.0
+"""The cap on a sum of evidence, so that a member that behaves well again can clear itself."""
 TRACKED_MAX = 1024
+"""The most sums kept. Beyond that, the smallest is forgotten."""
 SUSPICIONS_MAX = 16
 """The most suspicions in a heartbeat."""
 ACCUSERS_MIN = 2
+"""The fewest accusers that can flag a member, however small the swarm is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +45,8 @@ class Finding:
 
 
 class Suspicion(NamedTuple):
+    """One node's belief that a member has a fault."""
+
     peer: PeerText
     """A key, or in a run that counts by invite also an invite."""
     fault: Fault
@@ -60,7 +66,9 @@ class Evidence:
     """The evidence that one node has found by itself."""
 
     _sums: dict[Suspicion, float] = field(default_factory=dict)
+    """The evidence for each possible suspicion."""
     _held: dict[Suspicion, None] = field(default_factory=dict)
+    """The suspicions that this node holds, as an ordered set."""
     member_of: Callable[[PeerId], PeerId] = lambda peer: peer
     """Maps a key to its member, so that a new key does not shake off the evidence."""
 
@@ -69,6 +77,7 @@ class Evidence:
         return tuple(self._held)[:SUSPICIONS_MAX]
 
     def add(self, finding: Finding) -> None:
+        """Adds a finding's evidence to its sum, which may begin or end a suspicion."""
         key = Suspicion(self.member_of(finding.peer), finding.fault)
         total = min(self._sums.get(key, 0.0) + finding.evidence, EVIDENCE_MAX)
         if not total > 0:
@@ -81,7 +90,10 @@ class Evidence:
             self._forget(min(self._sums, key=self._sums.__getitem__))
 
     def add_round(self, findings: Iterable[Finding]) -> None:
-        """Adds the worst finding on each member, whose good keys must not cover for a bad one."""
+        """Adds one round's worst finding for each member and fault.
+
+        That way, a member's good keys cannot cover for a bad one.
+        """
         worst: dict[Suspicion, float] = {}
         for finding in findings:
             key = Suspicion(self.member_of(finding.peer), finding.fault)

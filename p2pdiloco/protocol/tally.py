@@ -1,8 +1,8 @@
-"""Counts the tokens of a run without a lineage, by a grow-only counter.
+"""Counts the tokens of a gossip run, which has no lineage to count them.
 
-As in Shapiro et al. (2011), each member adds to its own count, and heartbeats pass on a sample of
-all counts. The higher of two values for a member wins, so those that have left still count, and
-nothing counts twice.
+This is the grow-only counter of Shapiro et al. (2011). Each member adds to its own count, and
+heartbeats pass on a sample of all counts. Of two values for the same member, the higher one wins.
+Members that have left therefore still count, and nothing counts twice.
 """
 
 import random
@@ -18,6 +18,8 @@ COUNT_MAX = 2**63 - 1
 
 @dataclass
 class Tally:
+    """The token count of each member, and the sum of all counts."""
+
     counts: dict[int, int] = field(default_factory=dict)
     """Each member's tokens, by `tag_of_peer`. Beyond `MEMBERS_MAX`, the smallest is dropped."""
     total: int = 0
@@ -27,6 +29,7 @@ class Tally:
         self.take([(tag, min(self.counts.get(tag, 0) + tokens, COUNT_MAX))])
 
     def take(self, counts: Iterable[tuple[int, int]]) -> None:
+        """Takes in (tag, count) pairs, and keeps the higher count for each tag."""
         for tag, count in counts:
             if (gain := count - self.counts.get(tag, 0)) > 0:
                 self.counts[tag] = count

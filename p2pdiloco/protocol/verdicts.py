@@ -1,6 +1,8 @@
-"""Keeps the list of the members that are flagged as faulty.
+"""Maintains `node.faulty`, the members that are flagged as faulty.
 
-Where several invites are known, an invite has one vote, and its keys are flagged together.
+A member is flagged if enough voters suspect it (see `suspicion.py`), or if there is proof that it
+has signed a false merge. Once several invites are known, each invite has one vote, and all of its
+keys are flagged together.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,12 +14,18 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.suspicion import Accusation, Suspicion, accusations
 
 ABSTAINING_S = 60.0
-"""A member that is silent counts as a voter for this long. Otherwise a few faulty ones would be a
-third of the swarm in every outage, and for every node that has just started."""
+"""A silent member still counts as a voter for this long.
+
+Otherwise a few faulty members would be a third of the voters during every outage, and for every
+node that has just started.
+"""
 
 
 def update(node: CoreState) -> None:
-    """Flags and clears members by the suspicions in recent heartbeats. A proof needs no votes."""
+    """Counts the suspicions in recent heartbeats, and flags or clears members accordingly.
+
+    A member against which there is proof stays flagged without any votes.
+    """
     proven = {peer: each for peer, each in node.faulty.items() if peer in node.proofs}
     heard = node.membership.recent_heartbeats(node.now)
     said = [(m.peer, h.suspicions) for m, h in heard if h.ready and not node.proof_against(m.peer)]
@@ -39,7 +47,7 @@ def update(node: CoreState) -> None:
 
 
 def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
-    """Flags those of the keys whose invite is flagged, without waiting for the next count."""
+    """Flags those of `peers` whose invite is flagged, without waiting for the next `update`."""
     if node.faulty and node.has_several_invites:
         for peer, accusation in _of_invites(node, node.faulty, peers).items():
             if peer not in node.proofs:
@@ -48,6 +56,7 @@ def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
 
 
 def _voter_of(node: CoreState, peer: PeerId) -> PeerId:
+    """Returns the voter that a key belongs to: its invite, or itself until several are known."""
     return PeerId(node.invite_of(peer)) if node.has_several_invites else peer
 
 
@@ -68,13 +77,17 @@ def _views(
 def _of_invites(
     node: CoreState, flagged: Mapping[PeerId, Accusation], peers: Iterable[PeerId]
 ) -> dict[PeerId, Accusation]:
-    """Returns the accusations that reach `peers` through their invites. A proof comes first."""
+    """Returns the accusation against each of `peers` whose invite has a flagged key.
+
+    If there are several accusations against an invite, one with a proof is preferred.
+    """
     ranked = sorted(flagged.items(), key=lambda item: bool(item[1].proof))
     invites = {node.invite_of(peer): accusation for peer, accusation in ranked}
     return {peer: each for peer in peers if (each := invites.get(node.invite_of(peer)))}
 
 
 def _num_voters(node: CoreState) -> int:
+    """Returns the number of voters, including those that fell silent only recently."""
     members = node.membership.members
     counted = {_voter_of(node, p) for p in members} if node.has_several_invites else members
     if len(counted) > SAMPLE_MAX:

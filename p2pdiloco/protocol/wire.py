@@ -1,8 +1,8 @@
-"""Control messages between nodes, and their bytes.
+"""The control messages that nodes send each other, and their encoding.
 
-One msgpack map per message, at most `MESSAGE_BYTES_MAX`; every field has a type and a bound,
-checked by pydantic on arrival. The sender is not in the message: the transport says who sent it,
-authenticated. Tensor bytes never travel in messages.
+A message is one msgpack map of at most `MESSAGE_BYTES_MAX` bytes. Every field has a type and a
+bound, which pydantic checks on arrival. A message does not name its sender, because the transport
+authenticates that. Tensors never travel in messages.
 """
 
 from dataclasses import dataclass
@@ -31,14 +31,20 @@ from p2pdiloco.protocol.orders import Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
-"""The version of a run that uses nothing newer. A node speaks the version of its run."""
+"""The protocol version of a run that uses no later feature. A node speaks its run's version."""
 PROTOCOL_VERSION_MAX = 10
-"""The newest version that this release speaks. In version 2 a run carries files; version 3 has
-sparse payloads, adaptive rounds and two-stage merges; version 4 has orders and robust merges;
-version 5 has RL with end tokens, chats and tasks of the owner's; version 6 has rates that
-decay towards the end, and settings that follow the swarm; version 7 counts members by invite;
-version 8 has a common start, an outer EMA, and the rules of 0.4; version 9 has the rules of 0.5;
-version 10 has a critical batch and the rules of 0.6. See `p2pdiloco.features`."""
+"""The newest protocol version that this release speaks. See also `p2pdiloco.features`.
+
+- Version 2 lets a run carry files.
+- Version 3 adds sparse payloads, adaptive rounds and two-stage merges.
+- Version 4 adds the owner's orders and robust merges.
+- Version 5 adds RL with end tokens, chats, and the owner's own tasks.
+- Version 6 adds rates that decay towards the end, and settings that follow the swarm.
+- Version 7 counts members by invite.
+- Version 8 adds a common start, the outer EMA, and the rules of 0.4.
+- Version 9 adds the rules of 0.5.
+- Version 10 adds the critical batch and the rules of 0.6.
+"""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
@@ -46,9 +52,10 @@ SIGHTINGS_MAX = 64
 FRAGMENTS_MAX = 400
 """The most fragments of a run, whose heads and counters must fit into a heartbeat."""
 HELD_MAX = 4096
-"""Turns that one report may list: more trajectories than a step has on any one worker."""
+"""The most turns in one RL report, which exceeds a step's trajectories on any one worker."""
 NAME_CHARS_MAX = 64
 ORDERS_AT_ONCE = 64
+"""The most orders in one message."""
 PROOFS_MAX = 32
 """A node keeps the proofs of this many false merges."""
 TALLIES_MAX = 32
@@ -59,8 +66,10 @@ NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")
 
 
 class Head(NamedTuple):
-    """The newest version of a fragment that a node holds, or -1. It is a bare tuple on the wire,
-    since every heartbeat has one for each fragment."""
+    """The newest version of a fragment that a node holds. Its version is -1 if it holds none.
+
+    It is a bare tuple on the wire, because every heartbeat has one for each fragment.
+    """
 
     version: Annotated[int, Field(ge=-1, lt=2**53)]
     digest: Digest
@@ -80,6 +89,7 @@ _ShortHead = Annotated[Head, PlainSerializer(lambda head: head[: 5 if any(head[3
 
 
 def head_of(chain: Chain | None) -> Head:
+    """Returns the head that a heartbeat announces for this chain."""
     if chain is None:
         return NO_HEAD
     epoch, tokens_witnessed, tokens_total, _ = chain.weight
@@ -87,9 +97,12 @@ def head_of(chain: Chain | None) -> Head:
 
 
 class Sighting(NamedTuple):
-    """Gossip that `peer` was alive at heartbeat `sequence`. It is a bare tuple on the wire, being
-    most of the traffic of a large swarm. Readiness and uplink are included so that members that
-    never hear the peer directly still elect the same candidates."""
+    """A second-hand report that `peer` was alive at its heartbeat number `sequence`.
+
+    It is a bare tuple on the wire, because sightings are most of a large swarm's traffic. It
+    includes the peer's readiness and uplink, so that members that never hear the peer directly
+    still elect among the same candidates.
+    """
 
     peer: PeerText
     incarnation: Count
@@ -114,29 +127,32 @@ class Reading(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A node's report, every second, of its own state and of the peers that it has heard of.
-
-    `incarnation` grows at each restart of the node, `sequence` at each heartbeat. `local_steps` are
-    inner steps per fragment since it last received it: the metadata of Decoupled DiLoCo (1.3).
-    `step_s` is 0 while no learner steps. `attempts` are the highest seen in the term of the next
-    version of each fragment. `asks_for_time` are fragments of which a sync would disturb what
-    shares this machine just now; empty unless the run is paced.
-    """
+    """A node's periodic report of its own state, and of the peers that it has heard of."""
 
     run_id: Annotated[str, Field(max_length=64)]
     protocol_version: Count
     incarnation: Count
+    """Grows each time the sender restarts."""
     sequence: Count
+    """Grows with each heartbeat."""
     name: NodeName
     ready: bool
+    """Whether the sender holds every fragment and takes part in rounds."""
     uplink_mb_s: Seconds
     step_s: Seconds
+    """The time of the sender's inner step, or 0 while its learner is not stepping."""
     tokens_per_s: Seconds
     local_steps: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
+    """For each fragment, the inner steps since the sender's learner last received it.
+
+    This is the metadata of Decoupled DiLoCo (1.3).
+    """
     heads: Annotated[tuple[_ShortHead, ...], Field(max_length=FRAGMENTS_MAX)]
     sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)]
     attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
+    """For each fragment, the highest attempt seen in the term of its next version."""
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
+    """In a paced run, the fragments whose merge would now disturb the sender's other work."""
     kind: Literal["heartbeat"] = "heartbeat"
     is_observer: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender follows the merges without ever training, as the bootstrap peer does."""
@@ -156,7 +172,7 @@ class Heartbeat:
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether it has seen a node of another machine ready to end with them."""
+    """Whether the sender has seen a node on another machine ready to end with the same heads."""
     tallies: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
@@ -167,7 +183,7 @@ class Heartbeat:
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is checking unwitnessed work. Its heads are those that it has checked."""
     is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 9 on: whether the sender's learner has stopped to evaluate, or just had to."""
+    """From protocol 9 on: whether the sender's learner is evaluating, or has just finished that."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has trained its share, or ended its loop. Earlier releases ignore it."""
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
@@ -177,22 +193,22 @@ class Heartbeat:
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The steps of an update that suit what it costs the sender, if more than one."""
+    """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A tag that the nodes of one machine share. Earlier releases ignore it."""
 
     @property
     def number(self) -> tuple[int, int]:
-        """Grows with each heartbeat of a node, across its restarts."""
+        """A number that grows with each heartbeat of a node, even across its restarts."""
         return self.incarnation, self.sequence
 
 
 @dataclass(frozen=True, slots=True)
 class RoundOpened:
-    """The synchronizer asks for outer gradients against the version with digest `parent`.
+    """The synchronizer asks for outer gradients against the version whose digest is `parent`.
 
-    A failed round is reopened with the same id and another `opening`. A member repeats its answer
-    within one opening, and takes a new snapshot for a new one.
+    A failed round is reopened with the same id and a different `opening`. Within one opening, a
+    member repeats its answer. For a new opening, it takes a new snapshot.
     """
 
     round: RoundId
@@ -202,7 +218,7 @@ class RoundOpened:
     upstream: Annotated[PeerText | None, OMITTED_IF_EMPTY] = None
     """The synchronizer, if the sender is only the aggregator of a group."""
     is_dense: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether it is for the dense last merge of a scaled run."""
+    """Whether the round is the dense last merge of a run with `inner.autoscale`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +235,7 @@ class GroupOpened:
 
 @dataclass(frozen=True, slots=True)
 class ContributionReady:
-    """A contributor's report: its outer gradient for this opening lies ready to be pulled."""
+    """A contributor reports that its outer gradient for this opening is ready to be pulled."""
 
     round: RoundId
     opening: Count
@@ -246,7 +262,10 @@ class RoundDeclined:
 
 
 class Descendant(NamedTuple):
-    """A node of a tree in depth-first order. The next `num_descendants` are below it."""
+    """A node of a tree that is listed in depth-first order.
+
+    The next `num_descendants` nodes in the list are below this one.
+    """
 
     peer: PeerText
     num_descendants: Count
@@ -259,9 +278,13 @@ class Committed:
     record: Record
     kind: Literal["committed"] = "committed"
     route: Annotated[Literal["pass_on", "passed_on", "stream"] | None, OMITTED_IF_EMPTY] = None
-    """pass_on: the synchronizer asks the receiver to tell and serve everybody else. passed_on: the
-    sender is doing so, and the receiver need tell nobody. stream: the sender serves the merge while
-    it arrives there, and asks the receiver to do the same for `descendants`."""
+    """How the merge spreads.
+
+    - "pass_on": the synchronizer asks the receiver to announce and serve it to everybody else.
+    - "passed_on": the sender is doing that, so the receiver need not tell anybody.
+    - "stream": the sender serves the merge while still receiving it, and asks the receiver to do
+      the same for `descendants`.
+    """
     descendants: Annotated[
         tuple[Descendant, ...], Field(max_length=TREE_NODES_MAX), OMITTED_IF_EMPTY
     ] = ()
@@ -285,19 +308,27 @@ class Ordered:
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """The sender leaves; nobody need wait for it."""
+    """The sender is leaving the run, so nobody needs to wait for it."""
 
     kind: Literal["left"] = "left"
 
 
 LinkStage = Literal["open", "half", "whole", "void"]
-"""open: the sender's vector is ready. half: it also has the receiver's. whole: it knows that both
-have both, and counts the exchange. void: it does not count the exchange."""
+"""How far the sender has come in an exchange of vectors with the receiver.
+
+- "open": the sender's vector is ready.
+- "half": the sender also has the receiver's vector.
+- "whole": the sender knows that both sides have both vectors, and counts the exchange.
+- "void": the sender does not count the exchange.
+"""
 
 
 class Link(NamedTuple):
-    """The state of an exchange of vectors with the receiver, as a bare tuple. `weight` is the
-    receiver's in the sender's row of the mixing matrix; the smaller of both ends' counts."""
+    """The state of an exchange of vectors with the receiver, as a bare tuple.
+
+    `weight` is the receiver's weight in the sender's row of the mixing matrix. If the two sides
+    name different weights, the smaller one applies.
+    """
 
     fragment: FragmentIndex
     round: Annotated[int, Field(ge=0, lt=2**53)]
@@ -320,6 +351,7 @@ _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discrimina
 
 
 def tag_of_peer(peer: str) -> int:
+    """Returns a 56-bit hash that stands for the peer in heartbeats."""
     return int.from_bytes(fingerprint(peer)[:7])
 
 

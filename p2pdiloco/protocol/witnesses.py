@@ -1,13 +1,15 @@
-"""Tells merges that two members made from those that one made alone.
+"""Distinguishes merges that two members have signed from those that one member made alone.
 
 In a run that counts by invite, a contributor signs the *subject* of its round: the parent, the
-lineage's version and tokens, and the elected synchronizer. A merge with such
-attestations from two invites is *witnessed*. One of the two is honest, so the record proves its
-weight and, by its parent's digest, every record before it. Only its own merge rests on the
+lineage's version and tokens, and the elected synchronizer. A merge with such signatures from two
+invites is *witnessed*.
+
+We assume that one of the two witnesses is honest. A witnessed record therefore proves its weight,
+and through its parent's digest every record before it. Only its own merge rests on the
 synchronizer's word. Any other merge is *unwitnessed*, and adds no weight against a witnessed one.
 
-One witness may be a *bystander*: a slow member that signs the subject and contributes nothing, so
-that a fast one need not wait for its step.
+One witness may be a *bystander*: a slow member that signs the subject without contributing, so that
+a fast member need not wait for its step.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,13 +35,17 @@ from p2pdiloco.protocol.merge_limits import attest, is_attested, subject_of
 CREDENTIALS_KEPT = 4096
 """The size of the cache of verified credentials, which exceeds a full view."""
 NO_PAYLOAD = "0" * 64
+"""The payload digest that a bystander signs, since it has no payload."""
 
 _is_signed = lru_cache(maxsize=CREDENTIALS_KEPT)(credentials.is_signed)
 
 
 def tokens_attested_after(parent: Record | None, epoch: int) -> int:
-    """Returns the witnessed tokens that the next merge's contributors sign. They grow by at least
-    one, so a witnessed merge outweighs an unwitnessed sibling. A rollback resets the count."""
+    """Returns the count of witnessed tokens that the contributors to the next merge sign.
+
+    The count grows by at least one, so a witnessed merge outweighs an unwitnessed merge with the
+    same parent. A rollback resets the count.
+    """
     if parent is None or parent.epoch != epoch:
         return 1
     return parent.tokens_witnessed + (parent.tokens if parent.witnesses else 1)
@@ -52,6 +58,7 @@ def subject_after(chain: Chain, fragment: int, epoch: int, leader: PeerId) -> st
 
 
 def bystander(peer: PeerId, attestation: Attestation | None = None) -> Contributor:
+    """Returns the entry that stands for a bystander in a record. Its counts are placeholders."""
     return Contributor(peer, 1, 1, attestation)
 
 
@@ -62,13 +69,14 @@ def attest_as_bystander(signer: Signer, config: NodeConfig, subject: str) -> Att
 
 
 def has_witnessed(signer: Signer, config: NodeConfig, subject: str, part: Contributor) -> bool:
+    """Returns whether `part` has validly signed the subject, as a contributor or as a bystander."""
     if part.attestation and part.attestation.payload_digest == NO_PAYLOAD:
         subject = f"bystander/{subject}"
     return is_attested(signer, config.run_id, subject, part)
 
 
 def voucher_after(parent: Record | None, epoch: int) -> Voucher | None:
-    """Returns the voucher of an unwitnessed merge."""
+    """Returns the voucher that an unwitnessed merge after `parent` must carry, if any."""
     if parent is None or parent.epoch != epoch:
         return None
     if not parent.witnesses:
@@ -96,9 +104,12 @@ def credentials_to_show(
 
 
 def is_of_sibling(voucher: Voucher | None, record: Record) -> bool:
-    """Whether the voucher is of a merge with the same parent. Witnesses sign only the parent, so it
-    proves as much of this record. Without it, a merge that its synchronizer could not serve before
-    it fell asleep would outweigh all that the other member then trains alone."""
+    """Returns whether the voucher is for a *sibling* of the record: a merge with the same parent.
+
+    Witnesses sign only the parent, so a sibling's voucher proves just as much about this record.
+    That matters when a synchronizer falls asleep before it can serve a witnessed merge. That merge
+    would otherwise outweigh everything that the other member then trains alone.
+    """
     subject = voucher and voucher.subject._replace(synchronizer=record.synchronizer)
     return not record.witnesses and subject == record.subject
 
@@ -116,8 +127,10 @@ def check_successor(parent: Record | None, record: Record, allows_sibling: bool 
 
 
 def check_proof(records: Sequence[Record], config: NodeConfig, signer: Signer) -> None:
-    """Raises PeerError unless contiguous records prove their weight and their makers. Those before
-    the newest witnessed one need no check."""
+    """Raises PeerError unless consecutive records prove their weight and who made them.
+
+    The records before the newest witnessed one need no check, because that one vouches for them.
+    """
     for record in reversed(records):
         if not record.credentials or record.credentials[0].peer != record.synchronizer:
             raise PeerError(f"{describe(record)} does not show its synchronizer's invite")
