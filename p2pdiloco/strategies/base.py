@@ -1,4 +1,7 @@
-"""The strategy interface: events and messages in, deadline and actions out."""
+"""The interface between `Node` and a strategy.
+
+A strategy receives events and peers' messages, and answers with actions and a deadline.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -14,14 +17,20 @@ from p2pdiloco.protocol.wire import Message
 
 
 class Strategy(ABC):
-    """Decides how learners are combined. Actions go out through `state.do`.
+    """Decides how the learners' work is combined. It requests actions with `state.do`.
 
-    For each event, `Node` calls `before_event`, then `handle` or `receive` if the event concerns
-    the strategy, then `after_event`. It sends a heartbeat if one is due, and ends with `poll`.
+    For each event, `Node` makes these calls in order:
+
+    1. `before_event`.
+    2. `handle` or `receive`, if the event concerns the strategy.
+    3. `after_event`.
+    4. `poll`, after sending a heartbeat if one is due.
     """
 
     state_type: ClassVar[type[CoreState]] = CoreState
+    """The class of the state that `Node` creates for this strategy."""
     fetcher: StateFetcher
+    """Catches up with the other nodes. Each subclass sets it."""
 
     def __init__(self, state: CoreState):
         self.state = state
@@ -34,11 +43,11 @@ class Strategy(ABC):
 
     @abstractmethod
     def handle(self, event: events.Event) -> None:
-        """Takes news of the learner or the machine, or the answer to one of its actions."""
+        """Handles news about the learner or the machine, or the answer to a strategy's action."""
 
     @abstractmethod
     def receive(self, sender: PeerId, message: Message) -> None:
-        """Takes a peer's message. Raises PeerError if it breaks the protocol."""
+        """Handles a peer's message. Raises PeerError if the message breaks the protocol."""
 
     @abstractmethod
     def poll(self, beats: bool) -> None:
@@ -46,7 +55,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def announce_due(self, register: FragmentProgress) -> None:
-        """Tells the peers that wait for it that the learner has done the steps of a round."""
+        """Tells the peers that are waiting for it that our learner has done a round's steps."""
 
     @abstractmethod
     def subscribers(self) -> Sequence[PeerId]:
@@ -62,7 +71,7 @@ class Strategy(ABC):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a round has yet to end before the node is settled."""
+        """Whether a round must still end before the node can count as settled."""
         return False
 
     @property
@@ -72,14 +81,16 @@ class Strategy(ABC):
 
     @property
     def tokens_merged(self) -> int:
-        """The run's progress: the tokens that have gone into every fragment. During a change of
-        lineage it is that of the old model."""
+        """The run's progress: the tokens that have been merged into every fragment.
+
+        During a change of lineage, this is the progress of the old model.
+        """
         if self.state.change:
             return self.state.change.tokens_before
         return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)
 
     def share_left(self, tokens: float) -> float:
-        """Returns what this learner has yet to train for the swarm to reach `tokens`."""
+        """Returns how many more tokens this learner must train for the swarm to reach `tokens`."""
         return tokens - self.tokens_merged
 
     @property
@@ -98,6 +109,7 @@ class Strategy(ABC):
         return any(map(self.state.better_heads, self.state.registers))
 
     def synchronizer_of(self, register: FragmentProgress) -> Lease:
+        """Returns who makes the fragment's next version. That is nobody, without elections."""
         return None, 0, 0
 
     def leave(self) -> Sequence[PeerId]:

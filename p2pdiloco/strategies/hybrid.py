@@ -9,6 +9,8 @@ from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 
 class HybridStrategy(QuorumStrategy):
+    """Merges like `QuorumStrategy`, and mixes by gossip while too few members are online."""
+
     def __init__(self, state: QuorumState):
         super().__init__(state)
         self.below_quorum = BelowQuorum(state)

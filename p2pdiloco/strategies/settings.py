@@ -13,7 +13,7 @@ from p2pdiloco.strategies.gossip.settings import gossip_autoscales, gossip_plan,
 
 
 def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
-    """Returns the config of an unnamed node at its first start. Callers replace what differs."""
+    """Returns the settings of an unnamed node at its first start. Callers replace what differs."""
     assert spec.genesis
     return NodeConfig(
         run_id=run_id,
@@ -53,6 +53,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
 
 
 def sync_times_of(spec: RunSpec) -> SyncTimes:
+    """Returns the spec's settings for the timing of rounds."""
     return SyncTimes(
         inner_steps=spec.sync.inner_steps,
         num_fragments=spec.sync.num_fragments,
@@ -65,6 +66,7 @@ def sync_times_of(spec: RunSpec) -> SyncTimes:
 
 
 def payloads_of(spec: RunSpec) -> Payloads:
+    """Returns what the plan needs to know about the size of the run's payloads."""
     assert spec.genesis
     density = spec.sync.density if spec.sync.wire == "sparse" else None
     first, *_ = fragments = fragments_of(spec)

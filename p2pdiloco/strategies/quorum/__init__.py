@@ -1,6 +1,13 @@
-"""Quorum merges by a rotating synchronizer: Decoupled DiLoCo (arXiv 2604.21428).
+"""Quorum merges by a rotating synchronizer, after Decoupled DiLoCo (arXiv 2604.21428).
 
-Begin with `round.py`: open, gather, pull, merge, commit. `strategy.py` routes events to the roles
-`synchronizer.py`, `contributor.py` and `follower.py`. `trust.py` decides what is signed and
-bounded.
+Begin with `round.py`, which shows the stages of a round. `strategy.py` routes events to the three
+roles that every node has:
+
+- `synchronizer.py` leads the rounds for which `election.py` has elected this node.
+- `contributor.py` answers rounds with our learner's outer gradient.
+- `follower.py` fetches and applies the merges that others have made.
+
+The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`
+recomputes merges, `offers.py` decides which lineage to follow, and `model_check.py` checks
+unwitnessed work. Released names say *lone* for unwitnessed, and *score* for evaluate.
 """

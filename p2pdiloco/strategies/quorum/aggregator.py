@@ -1,6 +1,7 @@
-"""The aggregator role: merges one group's round for the synchronizer.
+"""The aggregator role, which merges one group's contributions in a two-stage round.
 
-The group's round gathers and pulls like any other. Where that would commit, this one reports.
+The group's round gathers and pulls contributions like any other round. But instead of committing
+the result, the aggregator reports it to the synchronizer as a single contribution.
 """
 
 from p2pdiloco.display import short_id

@@ -1,16 +1,17 @@
-"""Spreads a merge, so that the synchronizer uploads few copies of it.
+"""Spreads a merge to all members, so that the synchronizer has to upload only a few copies.
 
-A member fetches the payload from the first node that announces the record to it, by one of:
+A member fetches the payload from the first node that announces the record to it. The way in which
+announcements travel therefore decides who serves whom:
 
     spreader   a peer with a fast uplink serves all; the synchronizer serves those that it misses
     stream     members pass the bytes down a tree as they arrive; see `stream_tree.py`
-    gossip     in a swarm too large for that, every holder announces to a few random members
+    gossip     in a swarm too large for a tree, every holder announces to a few random members
 
-Before the rules of 0.6 there is no stream, and a swarm of up to nine nodes uses one of:
+Runs from before the rules of 0.6 do not stream. With up to nine nodes, they use one of these:
 
-    direct     the synchronizer announces to all at once
-    tree       if that would queue on its uplink, every holder announces to one member at a time,
-               so the holders double with each copy
+    direct     the synchronizer announces to all members at once
+    tree       if direct copies would queue on the synchronizer's uplink, every holder announces
+               to one member at a time, so the number of holders doubles with each copy
 """
 
 import hashlib
@@ -25,14 +26,16 @@ from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 TREE_THRESHOLD_S = 0.25
-"""A merge whose upload takes longer goes down a tree. For a smaller one, direct is as fast."""
+"""A merge whose upload takes longer than this goes down a tree. A smaller one is sent directly."""
 DIRECT_RECEIVERS = 4
 """Above this many receivers, the threshold for a tree broadcast falls in proportion."""
 COPY_WAIT_MAX_S = 8.0
 """The longest wait between two announcements, in case an uplink was measured wrongly."""
 SPREAD_S = 3.0
-"""A spreader has this long to pass a merge on, and the time of three uploads of it: the
-synchronizer's link carries other bodies too."""
+"""A spreader gets this long to pass a merge on, plus the time of three uploads of the merge.
+
+Three are allowed for because the synchronizer's uplink carries other payloads too.
+"""
 
 
 @dataclass(slots=True)
@@ -52,26 +55,32 @@ class _Handover:
     spreader: PeerId
     due_at: float
     unconfirmed: set[PeerId]
+    """The members that have not shown yet that they hold the merge."""
     has_spread: bool = False
+    """Whether some member other than the spreader has received the merge."""
 
 
 class Announcer:
+    """Tells other members about the merges that this node has made or received."""
+
     def __init__(self, node: QuorumState):
         self.node = node
         self._trees: dict[int, _TreeBroadcast] = {}
         self._handovers: dict[int, _Handover] = {}
         self._routed: dict[int, Committed] = {}
-        """By fragment, the last message that came with a route."""
+        """For each fragment, the last announcement that came with a route."""
         self._waiting: dict[int, Committed] = {}
-        """By fragment, a merge that our children get once we have fetched it."""
+        """For each fragment, a streamed merge that we pass on only once we have fetched it."""
 
     @property
     def deadline(self) -> float | None:
         return min((each.next_at for each in self._trees.values()), default=None)
 
     def committed(self, sender: PeerId, message: Committed) -> None:
-        """Notes the route of a record, for when its merge has been applied. The announcement of a
-        streamed merge is passed on without waiting for that."""
+        """Remembers the route of an announced merge, which is followed once the merge is applied.
+
+        The announcement of a streamed merge is passed on without waiting for that.
+        """
         if message.route == "stream":
             self._pass_down(message)
             return
@@ -109,7 +118,7 @@ class Announcer:
                     node.send(member.peer, Committed(record, route="passed_on"))
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Tells a member of the merges that a spreader should have brought it by now."""
+        """Announces a merge directly to a member that the spreader should have reached by now."""
         node = self.node
         for fragment, each in self._handovers.items():
             if sender not in each.unconfirmed:
@@ -124,6 +133,7 @@ class Announcer:
                     node.failed_spreaders.begin(node.member_of(each.spreader), node.now)
 
     def _hand_over(self, record: Record, spreader: PeerId) -> None:
+        """Asks the spreader to pass our merge on, and starts watching whether it does."""
         node = self.node
         node.send(spreader, Committed(record, route="pass_on"))
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
@@ -132,6 +142,7 @@ class Announcer:
         self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)
 
     def _broadcast(self, record: Record, source: PeerId) -> None:
+        """Announces a merge that has no spreader, in the way that suits the swarm."""
         node = self.node
         if stream_tree.uses_trees(node):
             if source == node.me:
@@ -167,8 +178,10 @@ class Announcer:
         return TREE_THRESHOLD_S / max(1.0, len(node.membership.alive(node.now)) / DIRECT_RECEIVERS)
 
     def _children(self, record: Record) -> list[PeerId]:
-        """Returns whom we serve in a binomial tree, so that no two holders tell the same member.
-        Fast uplinks are near its root, and contributors get the merge before the others."""
+        """Returns our children in a binomial tree, so that no two holders tell the same member.
+
+        Fast uplinks are near the root, and contributors get the merge before the other members.
+        """
         node = self.node
 
         def rank(peer: PeerId) -> tuple[bool, float, bool, bytes]:
@@ -198,5 +211,8 @@ class Announcer:
         return min(self._bytes_of(record) / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
 
     def _bytes_of(self, record: Record) -> int:
-        """Returns the merge's size. Benchmarks replace this, so that a toy weighs more."""
+        """Returns the merge's size.
+
+        Benchmarks replace this, to treat a toy model as a large one.
+        """
         return record.payload_bytes

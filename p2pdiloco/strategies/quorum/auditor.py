@@ -1,8 +1,8 @@
-"""The auditor role: recomputes sampled merges, and spreads proofs of fraud.
+"""The auditor role, which recomputes a sample of the merges and spreads proofs of fraud.
 
-A record names the signed contributions that it was made from, so a false one proves itself to
-anybody who fetches them. Nobody takes a dispute on trust. Each member draws its own sample, which
-the synchronizer cannot foresee.
+A record lists the signed contributions from which it was made, so anybody who fetches them can
+prove a false merge. A node never believes another's dispute, but repeats the audit itself. Each
+member draws its own sample of merges, which the synchronizer cannot foresee.
 """
 
 from collections import Counter, deque
@@ -22,17 +22,26 @@ from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 AUDITS_PER_MERGE = 1 / 8
-"""The expected audits of a merge by all members. Each repeats the contributors' uploads."""
+"""The expected number of audits of a merge by all members.
+
+Each repeats the contributors' uploads.
+"""
 AUDITS_PER_ODD_MERGE = 2.0
-"""The same for a merge that is final, stands out, or comes from an untried synchronizer."""
+"""The expected audits of a merge that is final, unusual, or from an unaudited synchronizer."""
 AUDITS_PER_UNLIKE_MERGE = 4.0
-"""The same for a merge that has far less of the contributions than usual. That is seen without a
-download, so a merge that turns the model round is audited at once."""
+"""The expected audits of a merge that resembles the contributions far less than usual.
+
+A contributor sees that without a download, so a merge that reverses training is audited at once.
+"""
 COSINES_KEPT, COSINE_FALL_MIN = 7, 0.05
 """Far less is under half the median of so many earlier cosines, and this much under it."""
 UNTRIED_MEMBERS_MAX = 8
-"""The largest swarm that audits untried synchronizers more often; in larger ones most are."""
+"""The largest swarm in which unaudited synchronizers get more audits.
+
+In larger ones most are new.
+"""
 TOKENS_LEAP = 4
+"""A merge is unusual if it has more than this multiple of its parent's tokens."""
 AUDITS_MAX, DISPUTES_MAX = 2, 4
 """The most concurrent audits, without and with those that others ask for."""
 WITHHELD, ALONE = 1 / 4, 1 / 12
@@ -44,6 +53,8 @@ REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
 
 @dataclass(frozen=True, slots=True)
 class _Audit:
+    """A running audit. `accuser` is the peer that has disputed the merge, if any."""
+
     record: Record
     accuser: PeerId | None
 
@@ -56,6 +67,7 @@ class Auditor:
         self._on_conviction = on_conviction
         self._running: dict[str, _Audit] = {}
         self._tried: set[PeerId] = set()
+        """The synchronizers whose last audit was passed."""
         self._cosines = [deque[float](maxlen=COSINES_KEPT) for _ in node.registers]
         self._is_included = False
         """Whether we were in the last merge that another node made of several members."""
@@ -69,14 +81,17 @@ class Auditor:
     def merge_applied(
         self, register: QuorumRegister, record: Record, is_news: bool, cosine: float | None = None
     ) -> None:
-        """Judges another member's merge, and may audit it. `is_news` says that it was made while we
-        were there, and `cosine` compares it with our contribution."""
+        """Looks for faults in another member's merge, and audits it with some probability.
+
+        `is_news` means that the merge was made while we were online. `cosine` compares the merge
+        with our contribution to it.
+        """
         node, maker = self.node, record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
         member = node.member_of(maker)
         listed = (part.peer for part in record.contributors if node.member_of(part.peer) != member)
-        # A synchronizer can make up keys, which would never audit it.
+        # Only known members count. A synchronizer could invent keys, which would never audit it.
         others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
             self._judge_exclusion(register, record, is_alone=not others)
@@ -89,11 +104,12 @@ class Auditor:
             self.audit(record)
 
     def audit(self, record: Record) -> None:
+        """Begins an audit of the merge, unless too many are running."""
         if self.node.config.is_robust and len(self._running) < AUDITS_MAX:
             self._start(record, None)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Sends one of the proofs that the sender lacks."""
+        """Sends the peer one of the proofs that its heartbeat shows it to lack."""
         node = self.node
         news = [r for peer, r in node.proofs.items() if tag_of_peer(peer) not in heartbeat.proofs]
         if not news:
@@ -103,6 +119,7 @@ class Auditor:
             node.send(sender, Disputed(node.rng.choice(news)))
 
     def disputed(self, sender: PeerId, record: Record) -> None:
+        """Checks a peer's claim that a merge is false."""
         node = self.node
         if not node.config.is_robust:
             raise PeerError("it disputes a merge, this run has no audits")
@@ -117,6 +134,7 @@ class Auditor:
             self._start(record, sender)
 
     def audited(self, event: events.MergeAudited) -> None:
+        """Convicts the synchronizer of a false merge, or bans the accuser of a correct one."""
         node, record = self.node, event.record
         accuser = self._running.pop(record.digest).accuser
         node.audits["false" if event.flaw else "right"] += 1
@@ -129,6 +147,7 @@ class Auditor:
             node.refuse("it disputed a merge that is right", accuser)
 
     def failed(self, event: events.AuditFailed) -> None:
+        """Handles an audit without a result, which may be evidence against the synchronizer."""
         node, maker = self.node, event.record.synchronizer
         accuser = self._running.pop(event.record.digest).accuser
         node.audits["failed"] += 1
@@ -140,7 +159,10 @@ class Auditor:
             node.evidence.add(Finding(maker, "withholding", WITHHELD))
 
     def convict(self, record: Record, flaw: str) -> None:
-        """Marks the record's synchronizer as faulty for good. One proof of each member is kept."""
+        """Flags the record's synchronizer permanently, and spreads the proof.
+
+        One proof is kept against each key.
+        """
         node, maker = self.node, record.synchronizer
         if kept := node.proofs.get(maker):
             if kept.digest != record.digest:
@@ -159,8 +181,10 @@ class Auditor:
         self._on_conviction()
 
     def _least_needed(self) -> PeerId:
-        """Returns the key whose proof to drop: the oldest, preferably one that flags no further
-        invite. Otherwise a member could evict its proof with false records of made-up keys."""
+        """Returns the key whose proof to drop: the oldest that flags no invite of its own, if any.
+
+        Otherwise a member could evict the proof against itself with false records of invented keys.
+        """
         node, keys = self.node, list(self.node.proofs)
         counts = Counter(map(node.invite_of, keys))
         spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)
@@ -174,6 +198,7 @@ class Auditor:
             node.do(AuditMerge(record, tuple(donors)))
 
     def _stands_out(self, register: QuorumRegister, record: Record) -> bool:
+        """Returns whether the merge deserves more audits than usual."""
         is_few = self.node.count_members(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
         if record.is_final or (is_few and record.synchronizer not in self._tried):
             return True
@@ -182,15 +207,19 @@ class Auditor:
         return leaps or 2 * record.norm > record.norm_limit > 0
 
     def _is_unlike_ours(self, fragment: int, cosine: float) -> bool:
+        """Records the cosine, and returns whether it is far below the usual one."""
         earlier = self._cosines[fragment]
         usual = median_high(earlier or [0.0])
         earlier.append(cosine)
         return cosine < min(usual / 2, usual - COSINE_FALL_MIN)
 
     def _judge_exclusion(self, register: QuorumRegister, record: Record, is_alone: bool) -> None:
-        """Gathers evidence against a synchronizer that merges only itself, and so escapes every
-        bound. That also happens to honest ones: without adaptive rounds whenever the grace window
-        is short, and if our link is so slow that no other synchronizer merges us either."""
+        """Gathers evidence against a synchronizer that merges only its own contribution.
+
+        Such a synchronizer escapes every bound. But an honest one also merges alone in two cases,
+        which therefore do not count. One is a short grace window, in a run without adaptive rounds.
+        The other is that our link is so slow that no other synchronizer merges us either.
+        """
         node = self.node
         node.evidence.fade(("withholding", "exclusive"), FADE)
         was_invited = register.invited_to[0] == record.version
@@ -203,5 +232,6 @@ class Auditor:
 
 
 def accusation_of(record: Record, flaw: str) -> Accusation:
+    """Returns the accusation against the synchronizer of a false record."""
     reason = f"it signed a false merge, {describe(record)}: {flaw}"
     return Accusation(sentence(reason), proof=record.digest)

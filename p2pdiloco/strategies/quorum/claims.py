@@ -1,9 +1,12 @@
-"""Weighs what members claim of their speed, in a run that counts by invite.
+"""Caps the speeds that members claim in their heartbeats, in a run that counts by invite.
 
-The plan rests on medians, which one member of several cannot move, and on the throughput, which one
-can: a GPU among laptops rightly sets the pace. So the fastest member is believed only as far as the
-merges of other synchronizers show its speed. The steps in those are screened. That takes three
-members, so of two each believes the other, and a slow one need not lead merges to learn the pace.
+The plan depends on medians, which one member among several cannot move. It also depends on the
+throughput, which one member can move, because a GPU among laptops should indeed set the pace. The
+fastest member is therefore believed only as far as its speed shows in merges that other
+synchronizers have made. The steps in those merges are screened.
+
+This needs at least three members. With two, each believes the other, so that a slow member need not
+lead merges to learn the pace.
 """
 
 from collections import Counter
@@ -23,18 +26,21 @@ SPEED_SLACK = 1.1
 
 
 class Lead(NamedTuple):
-    """A member's work per second, or before the rules of 0.6 as a multiple of the next member's."""
+    """A member's speed as merges show it, in steps and in tokens.
+
+    Since the rules of 0.6, both are per second. Before, they are multiples of the next member's.
+    """
 
     steps: float
     tokens: float
 
 
 Leads = dict[PeerId, Lead]
-"""A cache by member, which its owner clears from time to time."""
+"""A cache of each member's `Lead`. The caller clears it from time to time."""
 
 
 def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
-    """Returns the heartbeat of each member's fastest key, with the highest speeds bounded."""
+    """Returns the heartbeat of each member's fastest key, with the highest speeds capped."""
     slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
     heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}
     if len(heard) < 2:
@@ -64,8 +70,9 @@ def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
 def merged_speed_of(node: CoreState, member: PeerId) -> Lead:
     """Returns the work per second of the member's fastest key, in merges that others have led.
 
-    A merge is timed from its parent, if one synchronizer has made both and so one clock has dated
-    them. Unlike a lead, this needs no work of the others, who may be in few merges.
+    A merge is timed from its parent, but only if the same synchronizer has made both, so that both
+    times come from one clock. Unlike `lead_of`, this does not depend on the work of the other
+    members, who may be in few merges.
     """
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     pairs = (pair for chain in chains for pair in pairwise(chain.records[-RECORDS_READ:]))
@@ -84,7 +91,7 @@ def merged_speed_of(node: CoreState, member: PeerId) -> Lead:
 
 
 def lead_of(node: CoreState, member: PeerId) -> Lead:
-    """Returns the member's lead over the next one, in the recent merges that others have led."""
+    """Returns the member's work as a multiple of the next member's, in merges led by others."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     steps, tokens = Counter[PeerId](), Counter[PeerId]()
     for record in (record for chain in chains for record in chain.records[-RECORDS_READ:]):

@@ -1,9 +1,12 @@
-"""The contributor role: answers rounds, and accounts for its tokens.
+"""The contributor role, which answers rounds and accounts for this node's tokens.
 
-A fragment has at most one offer, for the newest round that asked:
+A fragment has at most one `Offer`, for the newest round that has invited us. An offer passes
+through these steps:
 
-    waiting for the learner to stand on the version --> preparing --> ready --> settled when the
-    learner receives the next version
+1. It waits until the learner holds the version on which the round builds.
+2. The shell prepares the contribution.
+3. We report to the synchronizer that the contribution is ready to be pulled.
+4. When the learner receives the next version, its tokens are settled in the ledger.
 """
 
 from p2pdiloco.display import short_id
@@ -27,14 +30,17 @@ OLD_FENCE = "an old term or attempt"
 SNAPSHOT_S = 0.05
 """The time from the end of an update until its snapshots have reached the daemon."""
 ATTEMPT_LEAP_MAX = 2**24
-"""The largest jump in attempts that is accepted. A restarted node counts from 0, but timeouts would
-take years to count this far, and larger jumps could exhaust the number range."""
+"""The largest jump in attempts that we accept.
+
+A restarted node counts from 0, so it must accept large jumps. Timeouts would take years to count
+this far, and larger jumps could exhaust the range of the number.
+"""
 
 
 def round_opened(
     node: QuorumState, sender: PeerId, message: RoundOpened
 ) -> ContributionReady | None:
-    """Joins or declines a round. Returns our report if that is ready for this opening already."""
+    """Joins or declines a round. Returns our report if it is ready for this opening already."""
     register, round_id = node.registers[message.round.fragment], message.round
     reason = reason_not_to_join(node, register, sender, message)
     if not reason:
@@ -62,8 +68,11 @@ def round_opened(
 
 
 def _end_of_update_in_time(node: QuorumState) -> float | None:
-    """Returns when a slow learner's next snapshot should be there, if the round has to wait that
-    long for the fast ones anyway. It answers then, whether or not the update has ended."""
+    """Returns until when a slow learner should hold back its answer, or None to answer at once.
+
+    It holds back if its current update ends within the time that the round waits for the fast
+    learners anyway. At the returned time it answers, whether or not the update has ended.
+    """
     plan = node.plan
     if not (plan and plan.keeps_fast_pace and node.is_slow):
         return None
@@ -75,7 +84,7 @@ def _end_of_update_in_time(node: QuorumState) -> float | None:
 
 
 def release_held_offers(node: QuorumState) -> None:
-    """Answers the rounds for which a slow learner has waited."""
+    """Answers the rounds for which a slow learner has held back its answer long enough."""
     for register in node.registers:
         offer = register.offer
         if offer and offer.held_until is not None and node.now >= offer.held_until:
@@ -86,7 +95,10 @@ def release_held_offers(node: QuorumState) -> None:
 
 
 def _time_invitation(node: QuorumState, register: QuorumRegister, message: RoundOpened) -> None:
-    """Notes when we were invited. A merge is timed from its last opening, to leave out outages."""
+    """Records when we were invited.
+
+    A merge is timed from its last opening, to leave out outages.
+    """
     if register.invited_to[0] != message.round.version:
         node.launch_seen_at = node.now
         if node.config.rolls_out and register.installed == register.version:
@@ -99,7 +111,10 @@ def _time_invitation(node: QuorumState, register: QuorumRegister, message: Round
 def reason_not_to_join(
     node: QuorumState, register: QuorumRegister, sender: PeerId, message: RoundOpened
 ) -> str | None:
-    """Returns why our lineage or fence rules out the round. Raises PeerError for an invalid id."""
+    """Returns why we cannot take part in the round at all, or None if we can.
+
+    Raises PeerError if the round's id is invalid.
+    """
     round_id, chain = message.round, register.chain
     if round_id.term != election.term_of(round_id.version, node.config.term_merges):
         raise PeerError("it opened a round under a term that its version does not belong to")
@@ -126,6 +141,7 @@ def reason_not_to_join(
 
 
 def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:
+    """Returns why the sender, or our own state of the fragment, cannot be trusted now."""
     if not node.cooled_down(sender):
         return "taken to be faulty" if sender in node.faulty else "banned for invalid data"
     if register.distrusted:
@@ -137,6 +153,7 @@ def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: Pe
 def _reason_not_to_offer(
     node: QuorumState, register: QuorumRegister, sender: PeerId, message: RoundOpened
 ) -> str | None:
+    """Returns why we have no contribution for a round that is otherwise valid, or None."""
     offer, round_id = register.offer, message.round
     leader = message.upstream if message.upstream and node.config.adaptive else sender
     if offer and offer.synchronizer != sender and _stands(node, offer, leader, round_id):
@@ -157,8 +174,11 @@ def _reason_not_to_offer(
 
 
 def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
-    """Whether our offer to another synchronizer stands. Only the elected peer may take it over,
-    even in the same round: two peers may open it while their views still differ."""
+    """Returns whether our offer to another synchronizer stands against the sender's round.
+
+    Only the elected peer may take the offer over. That holds even for the same round, which two
+    peers may open while their views of the membership still differ.
+    """
     due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
     return due and offer.synchronizer not in node.faulty and not node.is_turn_of(sender, round_id)
 
@@ -166,8 +186,11 @@ def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) 
 def decline(
     node: QuorumState, synchronizer: PeerId, round_id: RoundId, reason: str, parent: str = ""
 ) -> None:
-    """Declines the round. A slow member, or one with an empty share of rollouts, still signs it as
-    a witness if `parent` is our head."""
+    """Declines the round.
+
+    If `parent` is our head, a slow member still signs the round as a witness. So does a member
+    whose share of the rollouts was empty.
+    """
     register, witness = node.registers[round_id.fragment], None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
     is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
@@ -191,7 +214,7 @@ def decline(
 
 
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
-    """Requests our contribution, once the learner holds the round's base."""
+    """Asks the shell for our contribution, once the learner holds the round's base version."""
     offer = register.offer
     if offer and offer.held_until is not None:
         return
@@ -220,7 +243,7 @@ def resume_for_last_step(node: QuorumState) -> None:
 
 
 def prepared(node: QuorumState, event: events.ContributionPrepared) -> ContributionReady | None:
-    """Returns the signed report for the synchronizer, if that still wants one."""
+    """Returns the signed report of our contribution, or None if the offer no longer stands."""
     register = node.registers[event.round.fragment]
     offer = register.offer
     if not offer or offer.round != event.round:
@@ -235,6 +258,7 @@ def prepared(node: QuorumState, event: events.ContributionPrepared) -> Contribut
 
 
 def failed(node: QuorumState, event: events.ContributionFailed) -> None:
+    """Withdraws our offer, and declines its round."""
     register = node.registers[event.round.fragment]
     offer = register.offer
     if offer and offer.round == event.round:
@@ -244,6 +268,7 @@ def failed(node: QuorumState, event: events.ContributionFailed) -> None:
 
 
 def learner_stopped(node: QuorumState, reason: str) -> None:
+    """Settles the pending tokens of a learner that has died, and withdraws its offers."""
     mark_stopped(node, reason)
     node.takes_last_step = False
     for register in node.registers:
@@ -256,7 +281,7 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
 
 
 def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
-    """Settles the tokens that the learner had trained on the version before."""
+    """Records that the learner has a new version, and settles its tokens on the previous one."""
     register = node.registers[event.fragment]
     pending = node.ledger.pending[register.index]
     assert event.tokens == pending, f"the learner counted {event.tokens} tokens, we {pending}"
@@ -276,7 +301,7 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
 
 
 def version_reached(node: QuorumState, register: QuorumRegister) -> None:
-    """Books the new head in the ledger, and frees a contribution that it has overtaken."""
+    """Books the new head in the ledger, and frees a contribution that is now obsolete."""
     if register.invited_to[0] == register.version > 0:
         node.add_sync_time(node.now - register.invited_at)
     if register.chain and register.chain.head:
@@ -325,6 +350,11 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
 def _settle(
     node: QuorumState, register: QuorumRegister, version: int, otherwise: str, kept: int = 0
 ) -> None:
+    """Settles the fragment's pending tokens under `version`, by that version's record.
+
+    Unless the tokens were offered and the record exists, they are lost for the reason `otherwise`.
+    The `kept` tokens stay pending.
+    """
     record = register.chain.record(version) if register.chain else None
     offer = register.offer
     if offer and offer.round.version <= version:

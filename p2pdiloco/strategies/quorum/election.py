@@ -1,13 +1,16 @@
-"""Elects the synchronizer of each attempt by a weighted rendezvous hash.
+"""Elects the synchronizer of each attempt by a weighted rendezvous hash, without any votes.
 
-A term is a lease of `term_merges` versions of a fragment, so it follows from the version and needs
-no agreement. Each attempt is hashed independently, so views that differ in one member differ only
-in the attempts that this member wins, and two members that know each other never claim the same
-attempt. Different views elect differently until gossip converges; fencing and lineage make that
-harmless. The hash is the logarithmic method of Schindelhauer and Schomaker (2005). Weights are the
-uplink rounded to a power of two, so that measurement noise does not reshuffle the order.
+A *term* is a lease on `term_merges` versions of a fragment. It follows from the version, and so
+needs no agreement. If the elected node fails, the others move on to the term's next *attempt*.
 
-A run that counts by invite draws an invite first, and then one of its keys.
+Each attempt is hashed independently. Two views of the membership that differ in one member
+therefore differ only in the attempts which that member wins, and two members that know each other
+never claim the same attempt. Different views may elect different nodes until gossip converges,
+which fencing and the choice of lineage make harmless.
+
+The hash is the logarithmic method of Schindelhauer and Schomaker (2005). A member's weight is its
+uplink rounded to a power of two, so that noise in the measurement does not change the winner. A run
+that counts by invite first draws an invite, and then one of its keys.
 """
 
 import hashlib
@@ -27,14 +30,17 @@ SHARE_MEMBERS = 8
 """There is one more concurrent synchronizer per this many members, to spread the uplink load."""
 
 SHUNNING_EXPONENT = 3
-"""Half of the median uplink then leads an eighth as often. No tree is faster than its root."""
+"""Below the median uplink, a member's weight falls with this power of its uplink.
+
+A member with half the median leads an eighth as often, since no tree is faster than its root.
+"""
 
 SCORES_KEPT = 2**15
-"""The size of the cache: eight terms of a full view, so a new member costs one new score."""
+"""The number of cached scores. It covers eight terms of a full view, so a new member costs one."""
 BELOW_ONE = 1.0 - 2.0**-53
-"""The largest float of a share; a hash near 2**64 would be rounded to one, which has no score."""
+"""The largest float below 1. A hash near 2**64 would round to 1, whose logarithm is 0."""
 Groups = dict[PeerId, tuple[PeerId, ...]]
-"""By aggregator, the other members of its group."""
+"""The other members of each aggregator's group."""
 
 
 def term_of(version: int, term_merges: int) -> int:
@@ -43,7 +49,7 @@ def term_of(version: int, term_merges: int) -> int:
 
 
 class Turn(NamedTuple):
-    """What is elected: an attempt of a term, for one `slot` of concurrent synchronizers."""
+    """The post that one election fills: an attempt of a term, for one `slot` of synchronizers."""
 
     term: int
     attempt: int
@@ -76,7 +82,7 @@ class Drawing:
         return [peer for _, peer in sorted(map(self._key, self._members))]
 
     def changed(self, peer: PeerId) -> None:
-        """Notes that the peer has joined, has left or has another uplink."""
+        """Updates the winner after the peer has joined, has left, or has changed its uplink."""
         if self._best is None or peer == self._best[1]:
             self._best = self._draw()
         elif peer in self._members:
@@ -90,8 +96,11 @@ class Drawing:
 
 
 class Seats:
-    """The candidates by invite. An invite weighs as much as its best key, and no more than the
-    median invite: a slow uplink is spared, and the claim of a fast one wins nothing."""
+    """The candidates for synchronizer, grouped by invite.
+
+    An invite weighs as much as its best key, but no more than the median invite. A slow uplink thus
+    leads less often, while claiming a fast one wins nothing.
+    """
 
     def __init__(self) -> None:
         self.keys: dict[PeerId, dict[PeerId, float]] = {}
@@ -103,8 +112,10 @@ class Seats:
         invite_of: Callable[[PeerId], str],
         shuns_slow: bool = False,
     ) -> list[PeerId]:
-        """Returns the invites whose keys or weights have changed. With `shuns_slow`, an uplink
-        below the median leads far more rarely."""
+        """Regroups the candidates, and returns the invites whose keys or weights have changed.
+
+        With `shuns_slow`, an uplink below the median leads far less often.
+        """
         keys: dict[PeerId, dict[PeerId, float]] = {}
         for peer, uplink_mb_s in candidates.items():
             keys.setdefault(PeerId(invite_of(peer)), {})[peer] = weight(uplink_mb_s)
@@ -157,7 +168,7 @@ class InviteDrawing(Drawing):
 
 @lru_cache(maxsize=SCORES_KEPT)
 def _key(run_id: str, turn: Turn, peer: PeerId, weight: float) -> tuple[float, PeerId]:
-    """Returns the sort key; the smallest wins."""
+    """Returns the peer's sort key in this election. The smallest key wins."""
     drawn = f"{run_id}/{turn.term}/{turn.attempt}/{turn.slot}/{peer}"
     return score(hashlib.blake2b(drawn.encode(), digest_size=8).digest(), weight), peer
 
@@ -171,7 +182,7 @@ def score(digest: bytes, weight: float) -> float:
 def draw_places(
     peers: Sequence[PeerId], num: int, member_of: Callable[[PeerId], PeerId], rng: random.Random
 ) -> list[PeerId]:
-    """Draws `num` of the keys, a second one of a member only if every member has a place."""
+    """Draws `num` of the keys. A member gets a second place only once every member has one."""
     keys: dict[PeerId, list[PeerId]] = {}
     for peer in peers:
         keys.setdefault(member_of(peer), []).append(peer)
@@ -184,9 +195,12 @@ def draw_places(
 def draw_groups(
     round_id: RoundId, members: Sequence[PeerId], reliable: Mapping[PeerId, float], most: int
 ) -> Groups:
-    """Divides the members into groups by a hash of round and peer, so that roles and omissions
-    rotate. Aggregators come from `reliable`, weighted by uplink. No stage merges over `most`
-    payloads."""
+    """Divides the members into groups for a two-stage round.
+
+    The division is a hash of round and peer, so that it rotates who aggregates and who is left out.
+    Aggregators are drawn from `reliable`, weighted by uplink. No stage merges more than `most`
+    payloads.
+    """
     most, turn = min(most, GROUP_MAX), Turn(round_id.version, round_id.attempt, round_id.fragment)
     num_groups = min(most, math.ceil(math.sqrt(len(members))))
     aggregators = Drawing("aggregators", turn, reliable).in_order()[:num_groups]

@@ -11,14 +11,16 @@ from p2pdiloco.protocol.state import CoreState
 
 
 class SharedFallback:
+    """Counts the holders of the fallback, and asks the shell to keep it while there are any."""
+
     def __init__(self, node: CoreState) -> None:
         self._node = node
         self._holders: set[object] = set()
         self._num_unanswered = 0
         self.digests: tuple[str, ...] = ()
-        """The heads of the model that is kept."""
+        """The digests of the heads of the model that is kept."""
         self.failure = ""
-        """Why the model could not be kept."""
+        """Why the model could not be kept, or "" if nothing has failed."""
 
     @property
     def is_pending(self) -> bool:
@@ -30,6 +32,7 @@ class SharedFallback:
         return bool(self._holders) and not (self.is_pending or self.failure)
 
     def hold(self, holder: object) -> None:
+        """Adds a holder. The current model is kept, unless there is a fallback already."""
         if self.failure or not self._holders:
             self.digests = tuple(head.digest for head in self._node.heads)
             self.failure = ""
@@ -38,6 +41,7 @@ class SharedFallback:
         self._holders.add(holder)
 
     def release(self, holder: object) -> None:
+        """Removes a holder, and drops the fallback if that was the last one."""
         if self._holders == {holder}:
             self._node.do(DropFallback())
         self._holders.discard(holder)

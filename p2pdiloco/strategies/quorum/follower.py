@@ -1,7 +1,8 @@
-"""The replica role: learns of newer versions, and catches up with them.
+"""The follower role, which learns of newer versions of a fragment and catches up with them.
 
-One mechanism serves the next merge, a joiner, a sleeper, the losing side of a partition and a
-replica that diverged.
+A *catch-up* loads a snapshot if necessary, and then applies merges up to a donor's head. The same
+mechanism applies the next merge in normal operation, and serves a node that joins, that has slept,
+that was on the losing side of a partition, or whose replica has diverged.
 """
 
 from collections.abc import Sequence
@@ -43,14 +44,16 @@ from p2pdiloco.strategies.quorum.validation import check_new
 NEWS_S = 1.0
 """In a large swarm, a node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
-"""The longer wait if the synchronizer announced it, whose uplink should serve only a few."""
+"""Replaces `NEWS_S` if the news came from the synchronizer, which should serve only a few."""
 STREAM_COPIES = 4
-"""A stream gets the time in which its synchronizer could upload this many copies, and more."""
+"""A stream gets at least the time in which its synchronizer could upload this many copies."""
 AUDITED_LAG = 3
-"""The number of newest replayed merges that a node may audit."""
+"""When a node replays several merges, it may audit this many of the newest."""
 
 
 class Follower(StateFetcher):
+    """Keeps this node's fragments up to date, and owns the parts that check other nodes' merges."""
+
     node: QuorumState
 
     def __init__(self, node: QuorumState, synchronizer: Synchronizer):
@@ -73,7 +76,10 @@ class Follower(StateFetcher):
     # ---------------------------------------------------------------- learning of newer versions
 
     def committed(self, sender: PeerId, record: Record, is_streamed: bool = False) -> None:
-        """Applies the next record at once, and asks for the lineage of any other heavier one."""
+        """Handles an announced record.
+
+        The next merge is applied at once. For any other heavier record, we ask for its lineage.
+        """
         node, register = self.node, self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # gossip brings each record several times: its signature is looked at once
@@ -104,6 +110,7 @@ class Follower(StateFetcher):
     def _extend(
         self, register: QuorumRegister, sender: PeerId, record: Record, is_streamed: bool
     ) -> None:
+        """Begins to apply a record that follows our head, if we may follow it."""
         chain = register.chain
         assert chain
         if register.pursuit:
@@ -119,8 +126,10 @@ class Follower(StateFetcher):
             self._start_catch_up(register, None, (record,), sender, stream_s=stream_s)
 
     def _stream_s(self, parent: PeerId, record: Record) -> float:
-        """Returns how long a stream may take, or 0 to fetch the merge instead. The time is
-        generous, since a fetch would start anew."""
+        """Returns how long a stream may take, or 0 to download the merge in the normal way.
+
+        The time is generous, because a download after a timeout would start from the beginning.
+        """
         node = self.node
         if not node.config.features.streams_merges or stream_tree.has_failed_lately(node, parent):
             return 0.0
@@ -129,16 +138,20 @@ class Follower(StateFetcher):
         return self.synchronizer.timing.stall_timeout_s() / 2 + copies_s
 
     def stream_failed(self, parent: PeerId) -> None:
-        """Avoids the parent's streams for a while. It gets no ban, as the fault may be above it."""
+        """Avoids the parent's streams for a while.
+
+        It is not banned, as its own parent may be at fault.
+        """
         node = self.node
         if not stream_tree.has_failed_lately(node, parent):
             node.failed_spreaders.begin(node.member_of(parent), node.now)
 
     def _is_small(self) -> bool:
-        """Whether the swarm is so small that a synchronizer serves its merge to everybody."""
+        """Returns whether the swarm is so small that a synchronizer serves everybody."""
         return not self.node.config.adaptive and self.node.membership.tells_all(self.node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Asks the sender for each lineage in its heartbeat that would be better than ours."""
         self.auditor.heartbeat(sender, heartbeat)
         self.rollbacks.heartbeat(sender, heartbeat)
         self.check.heartbeat(sender, heartbeat)
@@ -152,7 +165,7 @@ class Follower(StateFetcher):
                 self.ask(register, sender)
 
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
-        """Whether to wait for the next record, so that not everybody asks the synchronizer."""
+        """Returns whether to wait for the next record, so that few ask the synchronizer for it."""
         node = self.node
         is_genesis = version == 0 and node.config.features.tree_broadcast  # it has no record
         if version != register.version + 1 or is_genesis or self._is_small():
@@ -167,6 +180,7 @@ class Follower(StateFetcher):
     # ---------------------------------------------------------------- asking and planning
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
+        """Checks a donor's records, and begins a catch-up towards those that we may follow."""
         node, register = self.node, self.node.registers[event.fragment]
         if register.asked != event.peer:
             return
@@ -194,7 +208,7 @@ class Follower(StateFetcher):
     def _admitted(
         self, register: QuorumRegister, offer: events.RecordsFetched
     ) -> tuple[Record, ...] | None:
-        """Acts on the judgement of an offer. Returns the records to follow now, or None."""
+        """Has an offered lineage judged, and returns the records to follow now, or None."""
         match offers.judge(self.node, offer, self.check.rivals):
             case offers.Follow(records):
                 return records
@@ -207,7 +221,7 @@ class Follower(StateFetcher):
     def _refuse(
         self, register: QuorumRegister, donor: PeerId, refusal: offers.Refuse
     ) -> tuple[Record, ...] | None:
-        """Returns the records before the refused ones if they help, or backs off from the donor."""
+        """Returns the records before the refused ones if those help, or else backs off."""
         node = self.node
         if refusal.work:
             self.check.announce_refusal(refusal.work)
@@ -222,6 +236,7 @@ class Follower(StateFetcher):
         return None
 
     def _plan(self, register: QuorumRegister, event: events.RecordsFetched) -> None:
+        """Plans a catch-up towards the admitted records, and begins it."""
         node = self.node
         try:
             plan = plan_catch_up(
@@ -248,7 +263,10 @@ class Follower(StateFetcher):
     def _credible(
         self, register: QuorumRegister, event: events.RecordsFetched
     ) -> Sequence[events.SnapshotInfo]:
-        """Returns the usable snapshots. Those of a doubted merge's own synchronizer are not."""
+        """Returns the donor's snapshots that we can trust.
+
+        If we doubt a merge that the donor itself has made, its snapshots from then on are left out.
+        """
         snapshots = lone_work.credible_snapshots(self.node, event)
         doubted = next((r for r in event.records if r.digest == register.doubted), None)
         if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
@@ -257,14 +275,14 @@ class Follower(StateFetcher):
 
     @staticmethod
     def _forked(register: QuorumRegister, records: Sequence[Record]) -> bool:
-        """Whether older records are needed to see where the donor's lineage leaves ours."""
+        """Returns whether we need older records to see where the donor's lineage leaves ours."""
         chain = register.chain
         if not chain or register.asked_after <= chain.base:
             return False
         return chain.common_version(records) is None
 
     def _lacks_snapshot(self, register: QuorumRegister, page: events.RecordsFetched) -> bool:
-        """Whether older records are needed, for a snapshot before one that is not credible."""
+        """Returns whether we need older records, to vouch for a snapshot that we can trust."""
         chain = register.chain
         if not chain or register.asked_after <= max(0, chain.version - RECORDS_KEPT):
             return False
@@ -307,8 +325,11 @@ class Follower(StateFetcher):
     def _donors(
         self, register: QuorumRegister, source: PeerId, target: Record | None
     ) -> tuple[PeerId, ...]:
-        """Ranks the donors: the source, then the holders in random order to spread the load. In a
-        large swarm the synchronizer comes after them."""
+        """Returns the donors to try: first the source, then other holders in random order.
+
+        The random order spreads the load. In a large swarm, the synchronizer comes after the
+        holders.
+        """
         node, p = self.node, register.index
         version = target.version if target else 0
         holders = [
@@ -325,6 +346,7 @@ class Follower(StateFetcher):
     # ---------------------------------------------------------------- getting there
 
     def state_reached(self, event: events.StateReached) -> None:
+        """Records one step of a catch-up. After the last step, the learner gets the new version."""
         node, register = self.node, self.node.registers[event.fragment]
         pursuit = register.pursuit
         assert pursuit, f"fragment {event.fragment} was not being caught up"
@@ -388,8 +410,11 @@ class Follower(StateFetcher):
         self.synchronizer.give_up(register, "this node's own state is being replaced")
 
     def _diverged(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
-        """Handles a digest mismatch. Our own state is suspected first; if a verified state gives a
-        mismatch too, the record is invalid."""
+        """Handles a merge that led to a different digest than its record has.
+
+        We suspect our own state first. If a verified state gives a mismatch too, the record is
+        invalid.
+        """
         node, version = self.node, register.version + 1
         record = next(r for r in pursuit.catch_up.records if r.version == version)
         if record.digest == register.doubted and not register.distrusted:

@@ -1,11 +1,12 @@
 """Makes a change of lineage atomic, although the fragments arrive one by one.
 
 Each fragment loads an older snapshot and replays the other lineage's merges, which can take
-minutes. Until all have arrived, the node's progress is that of its old model, and its fallback has
-that model for an export or a restart.
+minutes. Until all fragments have arrived, the node reports the progress of its old model, and keeps
+that model as its fallback for an export or a restart.
 
-If the donors go away, a node that trains continues from what it has, since training mends a mix of
-lineages. A node at the run's end cannot do that, so it returns to its old model.
+If the donors go away, a node that is still training continues from what it has, because training
+repairs a mix of lineages. A node at the end of the run cannot do that, so it reverts to its old
+model.
 """
 
 from collections.abc import Callable
@@ -23,7 +24,10 @@ GIVEN_UP = "nobody offers the rest of the other model"
 
 
 class LineageChanges:
-    """Keeps `node.change`. `revert` undoes a fragment's merges from a version on."""
+    """Maintains `node.change`.
+
+    The callback `revert` undoes a fragment's merges from a version on.
+    """
 
     def __init__(
         self,
@@ -58,6 +62,7 @@ class LineageChanges:
             self._node.change.has_arrived[register.index] = True
 
     def records_fetched(self, register: QuorumRegister, donor: PeerId) -> None:
+        """Notes that the donor of the change has sent its records of this fragment."""
         change = self._node.change
         if change and donor == change.donor:
             change.judged.add(register.index)
@@ -79,6 +84,7 @@ class LineageChanges:
             self._give_up(change)
 
     def _needs_whole_model(self, change: LineageChange) -> bool:
+        """Returns whether the node must not keep a mix of lineages, as it will train no more."""
         node = self._node
         return node.is_ending and change.epoch == node.epoch and not change.is_given_up
 
@@ -88,7 +94,7 @@ class LineageChanges:
         return is_moving or bool(node.trial.fragments or node.end.sealed_by)
 
     def _is_partial(self, change: LineageChange) -> bool:
-        """Whether a replay has broken off, or the donor has a fragment that was to replace ours."""
+        """Returns whether a replay has broken off, or the donor has more fragments for us."""
         node = self._node
         if not all(change.has_arrived.values()):
             return True
@@ -108,6 +114,7 @@ class LineageChanges:
         self._fallback.release(self)
 
     def _give_up(self, change: LineageChange) -> None:
+        """Reverts the fragments that have moved to the old model, if that was kept."""
         node = self._node
         if not self._fallback.is_kept:
             node.note(f"{GIVEN_UP}, and this node could not keep its old one")
@@ -121,7 +128,7 @@ class LineageChanges:
 
 
 def _leaves_head(chain: Chain, pursuit: PendingCatchUp) -> bool:
-    """Whether the catch-up passes through a state that does not descend from our head."""
+    """Returns whether the catch-up passes through a state that does not descend from our head."""
     snapshot = pursuit.catch_up.snapshot
     if snapshot is None:
         return False

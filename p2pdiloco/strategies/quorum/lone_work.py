@@ -1,6 +1,7 @@
-"""Finds the merges that another member made alone, and judges their tokens.
+"""Finds *unwitnessed work*, the merges that another member has made alone, in a donor's records.
 
-Nothing here needs the model; `model_check.py` judges that.
+The names in this module call such work *lone*. The module also checks that the work's tokens are
+possible at its maker's speed. Nothing here needs the model; `model_check.py` evaluates that.
 """
 
 from collections.abc import Sequence
@@ -22,18 +23,22 @@ LISTEN_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class LoneWork:
-    """The unchecked end of a lineage, from version `start` on. `invite` has made its head, it has
-    taken at most `duration_s`, and `flaw` says why its tokens are impossible, if they are."""
+    """The unwitnessed merges at the end of a lineage, as far as this node has not checked them."""
 
     invite: str
+    """The invite that has made the lineage's head."""
     start: int
+    """The first version that this node has not checked."""
     duration_s: float
+    """The longest time that the work can have taken."""
     flaw: str | None
+    """Why the work cannot have as many tokens as it claims, or None if it can."""
     has_lapsed_witness: bool
+    """Whether the head does have witnesses, but one of them is revoked or has expired."""
 
 
 def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
-    """Returns the unwitnessed work at the end of a donor's records, if some is new to this node."""
+    """Returns the unwitnessed work at the end of a donor's records, unless none of it is new."""
     if not records:
         return None
     head, lineage = records[-1], _with_ours(register, records)
@@ -61,15 +66,20 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
 
 
 def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list[Record]:
-    """Returns the records that a trial of the work covers. They begin with the merge before it if
-    that is new too, so that its maker's snapshot will do: it may be the only one."""
+    """Returns the records that a trial of the work covers.
+
+    They include the merge before the work, if that is new to us too. We can then load its maker's
+    snapshot of that merge, which may be the only one.
+    """
     return [r for r in records if r.version >= work.start - 1 and not _is_checked(node, r)]
 
 
 def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
-    """Returns the records that a node without a model to compare with may follow. It takes
-    unwitnessed work as far as another invite's node holds it, and from its maker only if nobody
-    else is there."""
+    """Returns the records that a node may follow while it has no model to compare them with.
+
+    Such a node takes unwitnessed work as far as a node of another invite already holds it. It takes
+    the work on its maker's word only if nobody else is there.
+    """
     records, p = page.records, page.fragment
     if not records or _is_trusted(node, records[-1], records):
         return records
@@ -85,7 +95,10 @@ def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
 
 
 def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
-    """Whether the head is of other, lighter unwitnessed work after our last witnessed merge."""
+    """Returns whether the head is on a lighter fork of unwitnessed work than our own.
+
+    Both forks must start from the same witnessed merge.
+    """
     chain = register.chain
     if not (chain and chain.head and is_our_lone_work(node, chain.head)):
         return False
@@ -94,13 +107,16 @@ def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
 
 
 def is_our_lone_work(node: QuorumState, record: Record) -> bool:
+    """Returns whether the record is an unwitnessed merge by our own invite."""
     return not record.witnesses and record.invite == node.invite_of(node.me)
 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
-    """Returns the donor's snapshots, less one that rests on its word alone. Witnesses sign only a
-    merge's parent, so that is the last witnessed merge, if the donor made it and we do not hold
-    it."""
+    """Returns the donor's snapshots, except for one that rests on the donor's word alone.
+
+    Witnesses sign only the parent of a merge. The snapshot of the last witnessed merge is therefore
+    unproven, if the donor has made that merge and we do not hold it.
+    """
     last = next((record for record in reversed(page.records) if record.witnesses), None)
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):
@@ -111,8 +127,11 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
 
 
 def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
-    """Whether a record needs no check. Witnesses do not sign a merge's own tokens, so a witnessed
-    one needs its parent, which shows their limit."""
+    """Returns whether a record needs no trial.
+
+    Witnesses do not sign a merge's own tokens, and the limit on those follows from its parent. A
+    witnessed record is therefore trusted only if `lineage` includes that parent.
+    """
     is_witnessed = bool(record.witnesses) and (record.version == 1 or record is not lineage[0])
     if is_witnessed and _has_lapsed_witness(node, record):
         ours = [part for part in record.signers if part.peer == node.me]
@@ -124,8 +143,11 @@ def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) ->
 
 
 def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
-    """Whether the record's weight rests on a key that is revoked, or whose invite has expired and
-    which this node does not know as a member. Such a key may have signed it since."""
+    """Returns whether the record's weight rests on a key that is no longer a member.
+
+    That is a key that is revoked, or one whose invite has expired and which we do not know as a
+    member. Such a key may have signed the record after it lost its membership.
+    """
     shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
     now_s = node.now + node.clock_offset_s
     return node.config.features.witnesses_lapse and any(
@@ -136,26 +158,29 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:
-    """Whether the owner's rollback names the record, and so vouches for it."""
+    """Returns whether the owner's rollback names the record, and so vouches for it."""
     return (record.version, record.digest) in targets_of(node.rollback)
 
 
 def _is_checked(node: QuorumState, record: Record) -> bool:
-    """Whether this node holds the record, other than on trial."""
+    """Returns whether this node holds the record, and it is not on trial."""
     chain = node.registers[record.fragment].chain
     is_held = chain is not None and chain.digest_at(record.version) == record.digest
     return is_held and record.digest not in node.trial.unchecked
 
 
 def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
-    """Whether unwitnessed work begins after this record. Its maker's earlier such work is counted
-    again, or each check would grant it new slack."""
+    """Returns whether the lineage's unwitnessed work begins after this record.
+
+    Earlier unwitnessed work by the same maker is counted again, even if we have checked it.
+    Otherwise each check would grant that maker new slack.
+    """
     is_of_another = record.invite != lineage[-1].invite
     return _is_trusted(node, record, lineage) or (is_of_another and _is_checked(node, record))
 
 
 def _with_ours(register: QuorumRegister, records: Sequence[Record]) -> list[Record]:
-    """Returns the records after those of our own that lead to them."""
+    """Returns the donor's records, preceded by those of our own records that lead to them."""
     chain, first = register.chain, records[0]
     if not chain or chain.digest_at(first.version - 1) != first.parent:
         return list(records)

@@ -30,20 +30,29 @@ from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumS
 RISE_MAX = 0.1
 """Unwitnessed work may raise the held-out loss by this share, in all trials together."""
 RISE_MAX_OWN_DATA = 1.0
-"""The same with members' own data, where a night on one's makes the model worse on the others'."""
+"""Replaces `RISE_MAX` if each member has its own data.
+
+A night of training on one member's data then makes the model worse on the others' data.
+"""
 LOSS_FLOOR = 0.2
-"""The smallest loss by which a rise is divided, since the relative noise of less is large."""
+"""A rise is taken relative to at least this loss, because smaller losses are relatively noisy."""
 FOLLOW_S = (60.0, 1800.0)
-"""Unwitnessed work may take as long to fetch as it took to make, within these bounds."""
+"""Fetching unwitnessed work may take as long as making it did, but within these bounds."""
 TOO_SLOW = "it could not be fetched in time"
 RESCORE_S = 5.0
+"""The pause before a failed evaluation is tried again."""
 SCORE_TRIES = 12
-"""After this many failed evaluations a node takes the work unchecked, and says so."""
+"""After this many failed evaluations, a node takes the work unchecked and logs that."""
 LEARNER_S = 600.0
-"""The same after this long without a learner at the run's end. Until then the check is put off."""
+"""At the end of the run, a node also takes the work unchecked after this long without a learner.
+
+Before the end of the run, the trial is put off until there is a learner.
+"""
 
 
 class Stage(enum.Enum):
+    """The stage of a trial; see the module's docstring."""
+
     IDLE = enum.auto()
     PREPARING = enum.auto()
     FOLLOWING = enum.auto()
@@ -53,17 +62,22 @@ class Stage(enum.Enum):
 
 @dataclass
 class _Progress:
-    """How far one trial has come. Each trial begins with a new one."""
+    """How far one trial has come. Each trial starts with a new instance."""
 
     epoch: int = 0
     first_heads: tuple[str, ...] = ()
-    """The heads at its start and in the fallback. They are never on trial, or it could not end."""
+    """The digests of the heads at the start of the trial, and of those in the fallback.
+
+    They are never put on trial, or the trial could not end.
+    """
     makers: list[PeerId] = field(default_factory=list)
     """The invites on trial."""
     donors: dict[int, PeerId] = field(default_factory=dict)
-    """By fragment, the peer to ask once the work may be fetched."""
+    """For each fragment, the peer to ask once the work may be fetched."""
     fetched: set[int] = field(default_factory=set)
+    """The fragments for which the trial does not have to wait any longer."""
     work_since: float = 0.0
+    """The earliest time at which the work on trial can have begun."""
     following_since: float = 0.0
     score_at: float | None = None
     """When the next evaluation is due."""
@@ -75,8 +89,11 @@ class _Progress:
 
 
 class ModelCheck:
-    """Validates unwitnessed merges by the held-out loss, and reverts them if it rises. `revert`
-    undoes a fragment's merges from a version on. `ask` asks a donor for its records."""
+    """Checks unwitnessed merges by the held-out loss, and reverts them if it rises.
+
+    The callback `revert` undoes a fragment's merges from a version on, and `ask` asks a donor for
+    its records.
+    """
 
     def __init__(
         self,
@@ -95,13 +112,14 @@ class ModelCheck:
         self._progress = _Progress()
         self._is_scoring = False
         self._fetches_early = True
-        """Whether the fetch overlaps the first evaluation. If that fails, the trial starts over."""
+        """Whether fetching overlaps the first evaluation. If that fails, the trial starts again."""
         self._last_score = events.ModelScored(None)
         self._asked_at = 0.0
         self._score_s = 0.0
         self._refused_at = (0, 0)
-        """The epoch and the witnessed tokens at the last refusal."""
+        """The value of `_witnessed` at the last refusal."""
         self._rise = 0.0
+        """The relative rise in loss that the trials so far have accepted, less any falls."""
 
     @property
     def is_busy(self) -> bool:
@@ -110,20 +128,23 @@ class ModelCheck:
     # ---------------------------------------------------------------- what is on trial
 
     def announce_refusal(self, work: LoneWork) -> None:
-        """Tells the peers, and for a flaw the user, of work that was refused without a trial."""
+        """Tells the peers that work was refused without a trial, and the user if it has a flaw."""
         self._trial.refuses_until = self.node.now + REFUSED_S
         if work.flaw:
             self._show_refusal(self._name_work([work.invite]), work.flaw)
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
-        """Whether not to ask for an announced head, whose records would only have to wait."""
+        """Returns whether to ignore an announced head, whose records would only have to wait."""
         if self.node.end.sealed_by:  # a sealed model needs no check
             return False
         is_waiting = register.index in self._progress.donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
     def take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
-        """Adds the work to a trial, which it begins if need be. Returns whether to fetch it now."""
+        """Adds the work to the trial, starting one if necessary.
+
+        Returns whether to fetch it now.
+        """
         if self.node.going_back:
             return False  # half of the model would be no fallback, and no loss to compare with
         if self.stage is Stage.IDLE and self._is_scoring:
@@ -149,8 +170,11 @@ class ModelCheck:
         return True
 
     def _joins(self, invite: PeerId) -> bool:
-        """Adds the invite to the trial, and returns whether it may. One that has failed before is
-        tried alone, or it could spoil the others' trials for ever."""
+        """Adds the invite to the trial if it may join, and returns whether it is on trial.
+
+        An invite whose work has failed before is tried alone. Otherwise it could spoil the trials
+        of the others for ever.
+        """
         if invite not in self._progress.makers:
             has_failed = any(map(self.node.refused_work.count, [invite, *self._progress.makers]))
             if self._progress.makers and (has_failed or self.stage is Stage.SCORING):
@@ -175,6 +199,7 @@ class ModelCheck:
         self._trial.awaited.discard(register.index)
 
     def scored(self, event: events.ModelScored) -> None:
+        """Takes the result of an evaluation, which may decide the trial."""
         node = self.node
         self._is_scoring = False
         self._last_score = event
@@ -198,6 +223,7 @@ class ModelCheck:
             self._judge(event.loss)
 
     def poll(self, beats: bool) -> None:
+        """Advances the trial, and updates what the status and the heartbeats say about it."""
         if self.is_busy:
             self._advance(beats)
         if self._trial.refusal and self._witnessed > self._refused_at:
@@ -226,8 +252,11 @@ class ModelCheck:
             self._score_if_due()
 
     def _is_pointless(self, beats: bool) -> bool:
-        """Whether to abandon the trial: the bootstrap peer has sealed our model, the owner has
-        ordered a rollback, or the work of a trial that was put off is no longer on offer."""
+        """Returns whether to abandon the trial.
+
+        That is so if the bootstrap peer has sealed our model, if the owner has ordered a rollback,
+        or if the trial was put off and its work is no longer on offer.
+        """
         node = self.node
         sealer = node.membership.members.get(node.end.sealed_by) if node.end.sealed_by else None
         if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
@@ -242,6 +271,7 @@ class ModelCheck:
         return [self.node.registers[p] for p in sorted(self._trial.heads)]
 
     def _begin(self) -> None:
+        """Starts a trial: keeps the fallback, and schedules its evaluation unless that is known."""
         node = self.node
         digests = tuple(head.digest for head in node.heads)
         self.stage = Stage.PREPARING
@@ -260,6 +290,7 @@ class ModelCheck:
                 self._trial.awaited.add(register.index)
 
     def _prepare(self) -> None:
+        """Moves on to FOLLOWING once the fallback is kept and its evaluation has been requested."""
         node = self.node
         self._score_if_due()
         if self._fallback.is_pending or (self._is_scoring and not self._fetches_early):
@@ -279,7 +310,10 @@ class ModelCheck:
                 self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
-        """Begins the second evaluation once all is fetched, as a mix of ages has a high loss."""
+        """Moves on to SCORING once all fragments are fetched, or the time for that is up.
+
+        Evaluating earlier would be unfair, since a mix of old and new fragments has a high loss.
+        """
         node = self.node
         waited_s = node.now - self._progress.following_since
         lacking = (r for r in node.registers if r.index not in self._progress.fetched)
@@ -303,12 +337,15 @@ class ModelCheck:
 
     @property
     def _budgeted_s(self) -> float:
-        """The interval that a lent learner allows. A fragment's first unwitnessed merge may come at
-        any time in it, so it adds to the time for fetching."""
+        """The time between checks that the learner which evaluates for the bootstrap peer allows.
+
+        A fragment's first unwitnessed merge may come at any moment in that time, so it is added to
+        the time for fetching.
+        """
         return self._last_score.interval_s if self.node.config.features.allows_for_scores else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
-        """Whether any member announces a better head, even one that has failed to serve it."""
+        """Returns whether any member announces a better head, even if it failed to serve it."""
         node = self.node
         heard = node.membership.recent_heartbeats(node.now)
         heads = (h.heads[register.index] for m, h in heard if node.cooled_down(m.peer))
@@ -341,6 +378,7 @@ class ModelCheck:
             self._give_up(failure)
 
     def _give_up(self, failure: str) -> None:
+        """Handles a trial without evaluation: a rival's work is reverted, and any other is kept."""
         self._progress.score_at = None
         if self.rivals.on_trial:
             self._return(f"the other member's work could not be evaluated: {sentence(failure)}")
@@ -350,7 +388,7 @@ class ModelCheck:
             self._end()
 
     def _judge(self, after: float | None) -> None:
-        """Keeps or refuses the work, given the loss with it."""
+        """Keeps or refuses the work. `after` is the held-out loss of the model that includes it."""
         before = self._progress.before.loss if self._progress.before else None
         if self.rivals.on_trial and (before is None or after is None or not after < before):
             self._return("the other member's unwitnessed work is no better than ours")
@@ -382,6 +420,7 @@ class ModelCheck:
         self._stop_waiting()
 
     def _refuse(self, reason: str) -> None:
+        """Refuses the unwitnessed work of all makers on trial for a while, and tells the user."""
         node = self.node
         pause_s = min(node.refused_work.begin(invite, node.now) for invite in self._progress.makers)
         node.note(f"{self._work} is refused for {pause_s:.0f} s: {sentence(reason)}")
@@ -393,6 +432,7 @@ class ModelCheck:
 
     @property
     def _witnessed(self) -> tuple[int, int]:
+        """The epoch and the witnessed tokens of our model, which grow with each witnessed merge."""
         return self.node.epoch, sum(head_of(r.chain).tokens_witnessed for r in self.node.registers)
 
     @property
@@ -411,6 +451,7 @@ class ModelCheck:
         return f"invite {invite[:8]}"
 
     def _go_back(self) -> None:
+        """Reverts each fragment on trial to the version before its first unchecked merge."""
         for register in self._on_trial:
             if not (register.revert or register.pursuit):
                 ours = (r for r in self._trial.unchecked.values() if r.fragment == register.index)

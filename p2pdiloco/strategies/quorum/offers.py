@@ -1,7 +1,7 @@
 """Judges a lineage that a donor offers. `judge` is the only place that decides what to follow.
 
-The records' signatures and links are checked before. Whether a lineage that may be followed is
-heavier than ours, and how to reach it, is decided afterwards, in `transfer.py`.
+The caller has already checked the records' signatures and links. Afterwards, `transfer.py` decides
+whether a lineage that may be followed is heavier than ours, and how to reach it.
 """
 
 from dataclasses import dataclass, replace
@@ -18,8 +18,11 @@ from p2pdiloco.strategies.quorum.rollback import sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 BRIEF_S = 30.0
-"""The shortest unwitnessed work, or two periods, that is worth a trial to members that can merge
-with each other. Otherwise one member could keep all the others in trials."""
+"""Unwitnessed work that took less than this, or less than two periods, is *brief*.
+
+Brief work gets no trial while the other members can merge with each other. Otherwise one member
+could keep all the others busy with trials.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +50,17 @@ class Refuse:
     work: LoneWork | None = None
     """The unwitnessed work that is refused, if that is the reason."""
     skips_maker: bool = False
-    """Whether the work's maker loses its turn as synchronizer, as it opens no round on our head."""
+    """Whether the work's maker loses its turn as synchronizer, as it will not build on our head."""
 
 
 Judgement = Follow | Try | Refuse
 
 
 def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement:
-    """Applies the rules in the order of their precedence. Each sees what those before it left."""
+    """Decides what to do with an offered lineage.
+
+    The rules apply in order of precedence, and each sees only the records that earlier rules left.
+    """
     register = node.registers[offer.fragment]
 
     # 1. The owner's rollback.
@@ -107,8 +113,11 @@ def _objection_at_the_end(node: QuorumState, offer: RecordsFetched) -> str:
 
 
 def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
-    """Whether the donor's merges must be witnessed or checked. A convicted node needs neither,
-    because it will never vouch for what it follows."""
+    """Returns whether the donor's merges must be either witnessed or put on trial.
+
+    A node that is itself proven faulty needs neither, because it can never vouch for what it
+    follows.
+    """
     is_trusted = donor in (node.me, node.end.sealed_by)
     return node.config.by_invite and not is_trusted and not node.proof_against(node.me)
 
@@ -124,6 +133,7 @@ def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:
 def _judge_unwitnessed(
     node: QuorumState, offer: RecordsFetched, work: LoneWork, is_rivals: bool
 ) -> Judgement:
+    """Decides whether unwitnessed work is refused, followed without a trial, or tried."""
     register = node.registers[offer.fragment]
     records = offer.records
     usable = tuple(record for record in records if record.version < work.start)
@@ -142,8 +152,11 @@ def _judge_unwitnessed(
 
 
 def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Record) -> bool:
-    """Whether a witnessed merge that we can reach outweighs a longer lineage of ours. It is then
-    taken before the trial, or the loss of our work would be blamed on the work after it."""
+    """Returns whether a witnessed merge that we can reach outweighs a longer lineage of ours.
+
+    That merge is then taken before the trial. Otherwise the trial would blame the unwitnessed work
+    after it for the training that we lose by changing lineage.
+    """
     register = node.registers[offer.fragment]
     chain = register.chain
     if chain is None or register.revert or register.failures or offer.fragment in node.trial.heads:
@@ -155,7 +168,7 @@ def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Re
 
 
 def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
-    """Whether the other members would lose more time in a trial than the work has taken."""
+    """Returns whether the other members would lose more time in a trial than the work has taken."""
     period_s = node.times.inner_steps * node.pace_s()
     is_new = register.index not in node.trial.heads and not work.has_lapsed_witness
     is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
@@ -163,7 +176,7 @@ def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -
 
 
 def _observes_only_member(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
-    """Whether we are the bootstrap peer of a run with one invite, with nobody to protect."""
+    """Returns whether we are the bootstrap peer of a run with one invite, and protect nobody."""
     if not node.config.is_observer or register.index in node.trial.heads:
         return False
     head = register.chain.head if register.chain else None

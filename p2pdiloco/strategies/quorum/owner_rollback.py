@@ -1,11 +1,12 @@
-"""Follows the owner's order to go back, which outranks every lineage.
+"""Carries out the owner's rollback, which outranks every lineage.
 
-The order names a *target* record of each fragment. A head *obeys* it if it is that record, or was
-made in the order's epoch. Any other is reverted until one that obeys has replaced it, however
-long that takes. This follows from the order and the chain alone, so a restart needs no more.
+The order names a *target* record for each fragment. A head *obeys* the order if it is that record,
+or was made in the order's epoch. Any other head is reverted until one that obeys has replaced it,
+however long that takes. All this follows from the order and the chain alone, so nothing else needs
+saving for a restart.
 
-The learner receives all fragments together, once all obey. Until then the node takes no part in
-rounds: what its learner makes of a half-restored model must not be merged.
+The learner receives all fragments together, once they all obey. Until then the node takes no part
+in rounds, because what its learner trains on a half-restored model must not be merged.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,11 +32,14 @@ class OwnerRollback:
         self.node, self._revert = node, revert
         self._order = node.rollback
         self._stale: set[int] = set()
-        """The fragments that have not been reverted since the order arrived. One that is at its
-        target is reverted too, so that its learner and its error buffer start afresh."""
+        """The fragments that have not been reverted since the order arrived.
+
+        Even a fragment that is at its target is reverted, so that the learner's values and the
+        error buffer start afresh.
+        """
 
     def follow(self) -> None:
-        """Reverts what does not obey the order, and restores the learner once all does."""
+        """Reverts the fragments that do not obey, and restores the learner once they all do."""
         node = self.node
         if node.rollback is None:
             return
@@ -52,6 +56,7 @@ class OwnerRollback:
                     hand_over(node, register)
 
     def _take(self, order: Order) -> None:
+        """Starts on a new rollback, and withdraws our offers to open rounds."""
         node, self._order = self.node, order
         self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
         node.going_back = set(self._stale)
@@ -63,6 +68,7 @@ class OwnerRollback:
                 contributor.failed(node, failed)
 
     def _review(self, register: QuorumRegister) -> None:
+        """Reverts the fragment if it has to go back, or notes that it has arrived."""
         node, p = self.node, register.index
         is_reverting = register.revert is not None and register.revert.cause is RevertCause.ORDERED
         if p in self._stale or not (is_reverting or _obeys(node, register)):
@@ -77,7 +83,10 @@ class OwnerRollback:
 def ordered_part(
     node: QuorumState, fragment: int, records: tuple[Record, ...]
 ) -> tuple[Record, ...] | None:
-    """Cuts a donor's records after the target unless they obey; None if they do not reach it."""
+    """Returns the part of a donor's records that obeys the owner's rollback, or None if none does.
+
+    Records of an earlier epoch are cut off after the target, which they must contain.
+    """
     if node.rollback is None:
         return None if records and records[-1].epoch else records
     target = _target(node, fragment)
@@ -88,8 +97,12 @@ def ordered_part(
 
 
 def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> None:
-    """Raises PeerError unless the record keeps its parent's epoch, or begins that of an order which
-    names its parent. An epoch whose order has not arrived is not judged, and not followed."""
+    """Raises PeerError unless the record's epoch follows from its parent and the owner's orders.
+
+    A record must keep its parent's epoch, or begin the epoch of a rollback whose target is its
+    parent. If that order has not reached us yet, the record is not judged here, and is not
+    followed.
+    """
     if parent and parent.epoch > record.epoch:
         raise PeerError(f"{describe(record)} goes back behind a rollback")
     orders = node.orders.orders if node.orders and record.epoch else ()
@@ -112,7 +125,7 @@ def _obeys(node: QuorumState, register: QuorumRegister) -> bool:
 
 
 def _passes_by(records: Sequence[Record], target: Target) -> bool:
-    """Whether the records show that their lineage has another record at the target's version."""
+    """Returns whether the records show their lineage to differ from the target."""
     return any(r.version == target.version + 1 and r.parent != target.digest for r in records)
 
 

@@ -1,4 +1,4 @@
-"""Builds the record of a round that this node merged, and describes records."""
+"""Builds the record of a round that this node has merged, and describes records for people."""
 
 from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
@@ -16,7 +16,10 @@ PROGRESS_MAX = 2**62
 
 
 def next_amendment(node: QuorumState, chain: Chain) -> Order | None:
-    """Returns the order under which the next version is made; never one before its parent's."""
+    """Returns the amendment under which the next version is made.
+
+    It is never older than the head's.
+    """
     known = node.orders.amendment_for(chain.version + 1) if node.orders else None
     orders = filter(None, (known, chain.head.amendment if chain.head else None))
     return max(orders, key=lambda order: order.rank, default=None)
@@ -50,8 +53,11 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
 
 
 def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
-    """Returns the run's progress, which advances by the steps of the learner that sets the pace.
-    The planned period bounds a false claim, and stands in where groups report only sums."""
+    """Returns the run's step count after this round.
+
+    It advances by the steps of the learner that sets the pace. The planned period limits a false
+    claim, and replaces the steps in a two-stage round, whose groups report only sums.
+    """
     period = node.times.inner_steps
     if not round_.groups:
         claimed = schedule.self_weighted_median([got.steps for got in round_.pulled.values()])

@@ -1,7 +1,8 @@
 """Finds rivals, and remembers what their trials have decided.
 
-A *rival* is a member that refuses our unwitnessed work and has a lighter lineage. Neither of us
-would ever yield, so `ModelCheck` tries its lineage, and keeps it if its loss is lower.
+A *rival* is a member that refuses our unwitnessed work and has a lighter lineage of its own.
+Neither node would ever adopt the other's lineage. So `ModelCheck` puts the rival's lineage on
+trial, and keeps it if its held-out loss is lower than ours.
 """
 
 from p2pdiloco.protocol.backoff import Backoff
@@ -14,6 +15,8 @@ from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumS
 
 
 class Rivals:
+    """Tracks the rival that is on trial, and the work that we have given up for earlier ones."""
+
     def __init__(self, node: QuorumState) -> None:
         self._node = node
         self.on_trial: PeerId | None = None
@@ -21,7 +24,7 @@ class Rivals:
         """The fragments in which the rival on trial has a lineage of its own."""
         self._tried = Backoff(REFUSED_S, STRIKE_MAX_S)
         self._given_up: dict[int, Head] = {}
-        """By fragment, our unwitnessed work that has given way to a rival's."""
+        """For each fragment, the head of our unwitnessed work that has given way to a rival's."""
 
     def begin_trial(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
         """Puts the sender on trial if it is a rival whose turn has come. Returns whether it did."""

@@ -1,13 +1,19 @@
-"""Decides when a lineage must give way to a lighter one.
+"""Decides when a fragment must be *reverted*, so that its lineage gives way to a lighter one.
 
-That is so if a member that is proven faulty made one of its newest merges, if a member that counts
-as faulty made most of it alone, if the bootstrap peer has sealed another, or if this node is
-convicted and alone on it. The fragment is then *reverted*: it takes no part in rounds, and loads
-the first sound lineage from its disk or a peer.
+The names in this module say "rollback" for such a revert. The owner's rollback is something else;
+see `owner_rollback.py`. A fragment is reverted in these cases:
 
-Only the newest merges are judged. If some members cannot roll back, the false merge soon leaves
-that window, the heavier lineage wins again, and the swarm does not stay split. What the
-owner has ordered the run back to is not judged at all; see `owner_rollback`.
+- A member that is proven faulty has made one of its newest merges.
+- Flagged members have made most of its recent merges among themselves, which is to *usurp* it.
+- The bootstrap peer has sealed another model.
+- This node is proven faulty, and all others have left its lineage.
+
+The fragment then takes no part in rounds, and loads the first sound lineage that it finds on our
+disk or at a peer.
+
+Only the newest merges are judged. If some members cannot revert, the false merge soon leaves that
+window and the heavier lineage wins again, so the swarm does not stay split. Merges from before the
+owner's newest rollback are not judged at all.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,8 +26,9 @@ from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 REVERT_S = 20.0
-"""How long a rollback waits for a sound lineage, before the fragment stays as it is."""
+"""How long a revert looks for a sound lineage, before the fragment stays as it is."""
 USURPED_WINDOW = 64
+"""The number of newest merges from which we judge whether a lineage is usurped."""
 
 
 class Rollbacks:
@@ -31,19 +38,23 @@ class Rollbacks:
         self.node, self._revert = node, revert
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
-        """The fragments that were reverted as usurped, and still are."""
+        """The fragments that were reverted because they were usurped, and that still are."""
 
     def review_all(self) -> None:
         """Marks every fragment's newest merges to be judged, once no catch-up is changing them."""
         self._unreviewed = dict(enumerate(self.node.registers))
 
     def resume(self) -> None:
-        """Takes up a rollback that a restart has interrupted. Its proof may be a record that
-        was refused, and so is in no lineage."""
+        """Continues a revert that a restart has interrupted.
+
+        Any proof leads to a review, since the false record may have been refused and be in no
+        lineage.
+        """
         if self.node.proofs:
             self.review_all()
 
     def poll(self, beats: bool) -> None:
+        """Begins the reverts that are needed, and ends those that have timed out."""
         node = self.node
         for register in [r for r in self._unreviewed.values() if not r.pursuit]:
             del self._unreviewed[register.index]
@@ -81,7 +92,7 @@ class Rollbacks:
         self._revert(register, Revert(version, why, deadline, cause))
 
     def _check_timeout(self, register: QuorumRegister) -> None:
-        """Ends a rollback that has timed out. The state is then reloaded like a damaged one."""
+        """Ends a revert that has timed out. The state is then reloaded like a damaged one."""
         node, revert = self.node, register.revert
         if revert is None or revert.deadline is None:
             return
@@ -99,8 +110,11 @@ class Rollbacks:
             self.begin(register, chain.version + 1, "faulty members made most of it alone")
 
     def _check_abandoned(self, register: QuorumRegister, chain: Chain) -> None:
-        """Reverts a convicted node's lineage if all others are on lighter forks. They never follow
-        that node, and one honest member alone never outweighs a witnessed merge."""
+        """Reverts the lineage of a node that is proven faulty, if all others are on lighter forks.
+
+        The others will never follow this node, and a single honest member could never outweigh its
+        witnessed merges.
+        """
         node = self.node
         if register.revert or node.end.sealed_by or not node.proof_against(node.me):
             return
@@ -113,15 +127,19 @@ class Rollbacks:
 
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
-    """Returns the first of the newest versions that a convicted member made. One false merge
-    discredits its neighbours, whose inputs that member could withhold."""
+    """Returns the first of the newest versions that a member which is proven faulty has made.
+
+    One false merge discredits that member's other recent merges, whose inputs it could withhold.
+    """
     newest = _since_order(node, records[-ROLLBACK_MAX:])
     return next((r.version for r in newest if node.proof_against(r.synchronizer)), None)
 
 
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
-    """Whether faulty members made most of the recent tokens among themselves. Such a branch reaches
-    the swarm through a newcomer that followed it before it heard the others."""
+    """Returns whether flagged members have merged most of the recent tokens among themselves.
+
+    Such a branch reaches the swarm through a newcomer that followed it before hearing the others.
+    """
     recent = _since_order(node, records[-USURPED_WINDOW:]) if node.faulty else ()
     own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
     is_most = 2 * sum(r.tokens for r in own) > sum(r.tokens for r in recent)
@@ -131,12 +149,14 @@ def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
 def sound_part(
     node: QuorumState, register: QuorumRegister, page: RecordsFetched
 ) -> tuple[Record, ...] | None:
-    """Cuts a donor's records before the first that is discredited; None if they are of no use.
+    """Returns a donor's records up to the first discredited one, or None if they are of no use.
 
-    A merge that is merely suspect stays if the donor has no earlier snapshot. Otherwise an old
-    merge of the same member would keep everybody from undoing the one that is proven false. It
-    also stays once our own lineage has left it out of the window: the donor's may never grow, as a
-    bootstrap peer's does not.
+    A merge that is merely suspect is accepted in two cases:
+
+    - The donor has no snapshot before it. Otherwise an old merge by the same member would keep
+      everybody from undoing the merge that is proven false.
+    - Our own lineage has grown so far that the merge is outside the window. The donor's lineage may
+      never grow, as when it is the bootstrap peer.
     """
     chain = register.chain
     revert = register.revert
@@ -167,11 +187,14 @@ def sound_part(
 
 
 def _only_lags(chain: Chain, page: RecordsFetched) -> bool:
-    """Whether the donor has trained on our lineage and offers its continuation. It is then no
-    newcomer with a foreign branch, but has kept what it could not undo."""
+    """Returns whether the donor has trained on our lineage, and offers its continuation.
+
+    Such a donor is not a newcomer with a foreign branch. It has merely kept what it could not undo.
+    """
     is_old_member = any(record.tokens_of(page.peer) for record in chain.records)
     return is_old_member and chain.common_version(page.records) == chain.version
 
 
 def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:
+    """Returns the records that were made since the owner's newest rollback."""
     return [record for record in records if record.epoch == node.epoch]

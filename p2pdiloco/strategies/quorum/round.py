@@ -1,10 +1,15 @@
-"""One round at the synchronizer: open, gather, pull, merge, commit.
+"""The state of one round at its synchronizer. A round is one try at a merge.
 
-    GATHERING --quorum and grace--> PULLING --all in, or time is up--> MERGING --> (commit)
-        \\__ no quorum in time: given up      \\__ fewer than a quorum left: given up
+    GATHERING   the invited members report that their contributions are ready, until there is a
+                quorum and all have answered or the grace window has ended
+    PULLING     the synchronizer downloads the contributions, until all are in or time is up
+    MERGING     the shell merges them, and the synchronizer then commits the result
 
-Every decision comes with the sentence that explains it; the same sentence goes into the record, the
-log and the page.
+The round is given up if it gets no quorum in time, or if less than a quorum could be downloaded.
+`synchronizer.py` drives it through these stages.
+
+Every decision comes with a sentence that explains it. The same sentence goes into the merge record,
+the log and the status page.
 """
 
 import enum
@@ -17,12 +22,17 @@ from p2pdiloco.protocol.orders import Order
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 
 GATHER_MIN_S = 20.0
-"""A round without a quorum times out after this, or after 4 tau steps if that is longer."""
+"""A round without a quorum times out after this long, or after 4 tau steps if that is longer."""
 PULL_MIN_S = 10.0
-"""A pull times out after this, or after 8 usual sync times; the shell detects stalls sooner."""
+"""A pull times out after this long, or after 8 usual sync times.
+
+The shell detects stalls sooner.
+"""
 
 
 class RoundStage(enum.Enum):
+    """The stage of an open round; see the module's docstring."""
+
     GATHERING = "gathering"
     PULLING = "pulling"
     MERGING = "merging"
@@ -30,6 +40,8 @@ class RoundStage(enum.Enum):
 
 @dataclass(slots=True)
 class Pulled:
+    """The counts of a contribution that has been downloaded and checked."""
+
     tokens: int
     steps: int
     invite: str = ""
@@ -41,16 +53,20 @@ class Round:
 
     id: RoundId
     parent: str
+    """The digest of the record on which the round builds."""
     invited: tuple[PeerId, ...]
     quorum: int
     opening: int
-    """A random number that tells apart openings with the same id."""
+    """A random number that distinguishes openings of rounds with the same id."""
     opened: float
     gather_deadline: float
     stage: RoundStage = RoundStage.GATHERING
     reports: dict[PeerId, ContributionReady] = field(default_factory=dict)
+    """The reports of the members whose contributions are ready."""
     refused: dict[PeerId, str] = field(default_factory=dict)
+    """For each member that declined or was left out, the reason."""
     admitted: tuple[PeerId, ...] = ()
+    """The members whose reports had arrived when the round closed."""
     pulled: dict[PeerId, Pulled] = field(default_factory=dict)
     quorum_at: float | None = None
     grace_until: float | None = None
@@ -60,25 +76,26 @@ class Round:
     groups: Mapping[PeerId, tuple[PeerId, ...]] = field(default_factory=dict)
     """The members of each aggregator's group. In a two-stage round only aggregators are invited."""
     upstream: PeerId | None = None
-    """In the round of one group: the synchronizer, which gets the `result`."""
+    """In the round of one group: the synchronizer, to which the aggregator reports the `result`."""
     result: ContributionReady | None = None
     is_final: bool = False
-    """Whether it takes in the last work of the run, and so waits for everybody."""
+    """Whether the round merges the last work of the run, and therefore waits for everybody."""
     is_dense: bool = False
     """Whether the merge is dense. The synchronizer decides that for all."""
     density: float | None = None
     amendment: Order | None = None
-    """The amendment in force. It and `density` are set when the merge begins."""
+    """The amendment in force. Like `density`, it is set when the merge begins."""
     count_members: Callable[[Collection[PeerId]], int] = len
-    """Counts keys towards the quorum."""
+    """Counts the members behind some keys, for the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
     """The invite of each invited key, if the round needs two members."""
     bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
-    """The signatures of those who have declined, but witness the round."""
+    """The signatures of the members that have declined the round, but witness it."""
     requested: set[PeerId] = field(default_factory=set)
-    """Those whose contribution we have begun to pull, which may be before the round closes."""
+    """The members whose contributions we have begun to pull, possibly before the round closed."""
 
     def is_enough(self, peers: Collection[PeerId]) -> bool:
+        """Returns whether these peers make a quorum, with a second member if one is needed."""
         has_two = len({self.invites.get(peer) for peer in (*peers, *self.bystanders)}) > 1
         return self.count_members(peers) >= self.quorum and (has_two or not self.invites)
 
@@ -92,10 +109,12 @@ class Round:
         )
 
     def leave_out(self, peer: PeerId, reason: str) -> None:
+        """Excludes a pulled contribution from the merge."""
         del self.pulled[peer]
         self.refused[peer] = reason
 
     def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
+        """Returns the message that invites this peer to the round."""
         head = self.id, self.parent, self.opening
         if self.groups:
             return GroupOpened(*head, self.groups[peer], is_dense=self.is_dense)
@@ -103,7 +122,7 @@ class Round:
 
     @property
     def num_members(self) -> int:
-        """The number of learners in what was pulled."""
+        """The number of learners whose work is in the pulled contributions."""
         groups = (self.reports[peer].group for peer in self.pulled)
         return sum(group.num_members if group else 1 for group in groups)
 
@@ -115,6 +134,7 @@ class Round:
 
     @property
     def waiting_for(self) -> list[PeerId]:
+        """The invited members that have not answered yet."""
         return [p for p in self.invited if p not in self.reports and p not in self.refused]
 
     def report(self, peer: PeerId, report: ContributionReady, now: float) -> bool:
@@ -131,13 +151,14 @@ class Round:
         return self.reaches_quorum(now)
 
     def reaches_quorum(self, now: float) -> bool:
-        """Notes when the reports have become enough, and returns whether that is now."""
+        """Returns whether the quorum has been reached just now, and records the time if so."""
         if self.quorum_at is None and self.is_enough(self.reports):
             self.quorum_at = now
             return True
         return False
 
     def decline(self, peer: PeerId, reason: str, witness: Attestation | None = None) -> None:
+        """Records that a member will not contribute, which may cost the round its quorum."""
         if self.stage is RoundStage.GATHERING and peer in self.invited:
             if witness:
                 self.bystanders[peer] = witness
@@ -148,7 +169,10 @@ class Round:
                 self.quorum_at = self.grace_until = None
 
     def decide(self, now: float) -> tuple[Sequence[PeerId] | None, str]:
-        """Returns whom to merge and why. None means to wait, and an empty sequence to give up."""
+        """Decides whether to close the round, and returns the members to merge and the reason.
+
+        In place of the members, None means to keep waiting, and an empty sequence means to give up.
+        """
         num, waiting = self.count_members(self.reports), self.waiting_for
         if self.is_enough(self.reports) and not waiting:
             reason = f"all invited have answered: {num} of {len(self.invited)} ready"
@@ -174,6 +198,7 @@ class Round:
         return None, f"quorum {num}/{self.quorum}, waiting for {missing}"
 
     def close(self, admitted: Sequence[PeerId], reason: str, now: float, pull_s: float) -> None:
+        """Stops gathering, and allows `pull_s` for the admitted contributions to arrive."""
         self.stage, self.reason, self.closed = RoundStage.PULLING, reason, now
         self.admitted = tuple(admitted)
         self.requested.update(admitted)
@@ -191,4 +216,5 @@ class Round:
         return self.stage is not RoundStage.MERGING and peer in self.requested
 
     def pulls_open(self) -> list[PeerId]:
+        """Returns the admitted members whose contributions have neither arrived nor failed."""
         return [p for p in self.admitted if p not in self.pulled and p not in self.refused]

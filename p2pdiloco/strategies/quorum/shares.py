@@ -1,7 +1,8 @@
-"""Shares out the tokens that a run has left, by the members' recent parts.
+"""Computes this learner's share of the tokens that the run has left; see `allowance.py`.
 
-No counter or speed in a heartbeat is used. A member can lower the others' shares only by being
-there, or by work that is merged.
+A learner's *part* is its fraction of the tokens in recent merges, and its share is that fraction of
+the remaining tokens. The counts and speeds in heartbeats are not used. A member can therefore lower
+the others' shares only by being online, or by work that is merged.
 """
 
 from p2pdiloco.protocol.lineage import Record
@@ -10,15 +11,20 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 FRAGMENTS_READ, RECORDS_READ = 4, 2
 """The parts are read from the newest records of the first fragments. One alone may lack members."""
 NEWCOMERS_SHARE = 1 / 12
-"""The share of the run in which a newcomer has a part until its work is merged. The others may have
-shared out all that is left."""
+"""Until a late joiner's work is merged, it gets a part of only this fraction of the run.
+
+The other members may already have shared out all that is left.
+"""
 EVEN_PART_MIN = 1 / 32
-"""The least part, as a share of an even one. After an outage, the merges that are read may hold a
-single step of a member, which would then rest long before the end."""
+"""The smallest part, as a fraction of an even part.
+
+After an outage, the newest merges may hold just one step of a member. Without this floor, that
+member would rest long before the end.
+"""
 
 
 def share_left(node: QuorumState, tokens: float) -> float:
-    """Returns what this learner has yet to train for the next fragment to reach `tokens`."""
+    """Returns how many more tokens this learner may train until a fragment reaches `tokens`."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     records = [record for chain in chains for record in chain.records[-RECORDS_READ:]]
     part, most = _part_in(records, node), tokens

@@ -1,8 +1,10 @@
-"""Rests the learner, and defers an unwitnessed merge, so that all honest tokens count.
+"""Keeps an honest learner within the limits on tokens, so that all of its work counts.
 
-Tokens beyond the bounds of `merge_limits.py` and `speeds.py` would enter the model uncounted, and
-the run would train past its end. They are still discounted in a run without an end, and where the
-learner cannot be made to rest.
+Tokens beyond the limits of `merge_limits.py` and `speeds.py` would enter the model without being
+counted, and the run would train past its end. To avoid that, this module makes the learner rest,
+and *defers* an unwitnessed merge until its tokens are within the limit.
+
+Tokens are still discounted in a run without an end, and where the learner cannot be made to rest.
 """
 
 import math
@@ -15,11 +17,15 @@ from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumSt
 from p2pdiloco.strategies.quorum.trust import is_lone
 
 SHARE_AT_RISK = 1 / 20
-"""The learner continues beside an offered contribution for at most this share of the run. If that
-round fails, the next has more tokens than it can count."""
+"""While its contribution waits in a round, a learner trains on for at most this share of the run.
+
+If that round fails, the next one has more tokens than it can count.
+"""
 UNCOUNTED_SHARE = 0.01
-"""The share of the run that a member merges uncounted before it defers. A speed that few merges
-have witnessed may be far too low, and should not stop a long run."""
+"""A member lets this share of the run be merged uncounted before it starts to defer merges.
+
+A speed that is known from only a few merges may be far too low, and should not stop a long run.
+"""
 EXPLANATION = (
     "pausing at times until a second member is here, because this machine has become much faster "
     "than the others have seen it"
@@ -27,7 +33,7 @@ EXPLANATION = (
 
 
 def tokens_left(node: QuorumState) -> float:
-    """Returns what the learner may train before it has to wait for a merge."""
+    """Returns how many more tokens the learner may train before it has to wait for a merge."""
     if node.deferrals:
         return 0.0
     if not (node.config.is_robust and node.config.features.merges_when_resting):
@@ -37,7 +43,7 @@ def tokens_left(node: QuorumState) -> float:
 
 
 def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
-    """Whether to give up a round whose contributions are pulled, and to open it again later."""
+    """Returns whether to give up a round whose contributions are pulled, and reopen it later."""
     if round_.upstream or not (_may_wait(node, register) and is_lone(node, round_)):
         return False
     tokens = sum(got.tokens for got in round_.pulled.values())
@@ -48,7 +54,7 @@ def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
 
 
 def review(node: QuorumState) -> None:
-    """Ends the deferrals that are void, and marks those that are due; once per heartbeat."""
+    """Drops obsolete deferrals, and marks those whose round is due. Call it once per heartbeat."""
     for fragment, deferral in list(node.deferrals.items()):
         register, own = node.registers[fragment], node.invite_of(node.me)
         if deferral.parent != node.heads[fragment].digest or not _may_wait(node, register):
@@ -74,6 +80,7 @@ def _room(node: QuorumState, register: QuorumRegister) -> float:
 
 
 def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
+    """Returns whether the run and the learner allow a merge of this fragment to be deferred."""
     config = node.config
     can_rest = config.has_held_out and not (config.rolls_out or node.learner.batches_tag)
     is_bounded = config.by_invite and node.end_tokens is not None and not node.is_ending
@@ -81,6 +88,7 @@ def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
 
 
 def _counts(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:
+    """Returns whether an unwitnessed merge of this many tokens would count, or may go uncounted."""
     assert register.chain
     most = node.speeds.allowance(node, register.chain)
     uncounted = node.ledger.totals().rejected.get(DISCOUNTED, 0) / len(node.registers)

@@ -1,8 +1,9 @@
-"""Bounds the tokens of unwitnessed work by its maker's speed.
+"""Limits the tokens in unwitnessed work by the speed of the member that made it.
 
-That speed is *witnessed*: it follows from the member's tokens in merges that others timed. Nothing
-tells a machine that has become faster from a false claim, so an honest one waits until its tokens
-are within the bound. The owner's node has no bound, since the owner can end the run anyway.
+A member's *witnessed speed* follows from its tokens in merges that other members have timed. A
+machine that has become faster cannot be told apart from a false claim, so an honest member waits
+until its tokens are within the limit; see `speed_limit.py`. The owner's node has no limit, since
+the owner can end the run anyway.
 """
 
 from collections import defaultdict
@@ -18,18 +19,26 @@ from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.protocol.state import CoreState
 
 SPEED_HEADROOM = 2.0
-"""Unwitnessed work counts up to this multiple of the witnessed speed. Alone, a learner has no
-rounds to wait for and may have its machine to itself."""
+"""Unwitnessed work counts up to this multiple of the witnessed speed.
+
+A learner that is alone has no rounds to wait for, and may have its machine to itself.
+"""
 OWN_SHARE = 0.8
-"""The share of that which a member counts at most, since others may have seen other merges."""
+"""A member keeps its own work to this share of the limit, as others may have seen other merges."""
 CLOCK_SLACK_S = 10.0
-"""Members' clocks may differ by this much. A larger error delays adopting unwitnessed work."""
+"""Members' clocks may differ by this much.
+
+A larger error delays the adoption of unwitnessed work.
+"""
 UNSEEN_AFTER_S = 600.0
-"""A member whose speed nobody has witnessed is as fast as the fastest for this long, and after that
-`STEPS_RATIO_MAX` times as fast: it may be the first with a GPU. A liar can choose to stay unseen,
-so from protocol 9 on a witnessed speed rises by the same factor."""
+"""For this long, a member without a witnessed speed is assumed to be as fast as the fastest.
+
+After that it may be `STEPS_RATIO_MAX` times as fast, since it could be the first with a GPU. A liar
+can choose to have no witnessed speed, so from protocol 9 on, the limit of a member with a witnessed
+speed rises by the same factor.
+"""
 FIRST_PERIOD_S = 10.0
-"""Until two merges in a row show any speed, the last one is taken to have lasted this long."""
+"""Until two consecutive merges show a speed, the last merge is assumed to have taken this long."""
 
 
 class Base(NamedTuple):
@@ -42,14 +51,17 @@ class Base(NamedTuple):
 
 @dataclass
 class Speeds:
-    """The members' speeds, as trusted merges have shown them. They outlast those records."""
+    """The members' speeds, as trusted merges have shown them.
+
+    They are kept beyond those records.
+    """
 
     tokens_per_s: dict[str, float] = field(default_factory=dict)
     """The speed of each invite."""
     made_at_s: dict[tuple[int, str], float] = field(default_factory=dict)
-    """By fragment and invite, the time of the last trusted merge that another has timed."""
+    """For each fragment and invite, the time of the last trusted merge that another invite made."""
     bases: dict[int, Base] = field(default_factory=dict)
-    """By fragment."""
+    """For each fragment, the counts of its last trusted merge."""
 
     def save(self) -> dict[str, Any]:
         times_s = [[*key, at] for key, at in self.made_at_s.items()]
@@ -64,8 +76,7 @@ class Speeds:
     def observe(
         self, node: CoreState, trusted: Sequence[Record], lineage: Sequence[Record], maker: str
     ) -> None:
-        """Updates the speeds from trusted records, using no time that `maker` has written. Two
-        clocks are compared only where no synchronizer has made two merges in a row."""
+        """Updates the speeds from trusted records, ignoring all times that `maker` has written."""
         if not trusted:
             return
         base = trusted[-1]
@@ -76,7 +87,11 @@ class Speeds:
         self._measure(node, timed, (*trusted, *lineage))
 
     def _measure(self, node: CoreState, timed: Sequence[Record], known: Sequence[Record]) -> None:
-        """Updates the speeds from `timed`. The `known` records show their contributors' invites."""
+        """Updates the speeds from the intervals between the `timed` records.
+
+        The times of two different clocks are compared only if no synchronizer has made two merges
+        in a row. The `known` records show which invite each contributor has.
+        """
         shown = {each.peer: each.invite for r in known for each in r.credentials}
         pairs = [
             (a, b)
@@ -94,8 +109,11 @@ class Speeds:
         self.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
 
     def began_s(self, node: CoreState, first: Record, maker: str) -> float:
-        """Returns the earliest time of the unwitnessed work that begins with `first`. If its maker
-        has led nearly all merges of that fragment, the others tell the time and the speeds."""
+        """Returns the earliest time at which the unwitnessed work from `first` on can have begun.
+
+        If its maker has led nearly all merges of that fragment, the time and the speeds are taken
+        from the other fragments.
+        """
         if (first.fragment, maker) in self.made_at_s and self.tokens_per_s:
             return self.made_at_s[first.fragment, maker]
         for register in node.registers:
@@ -117,8 +135,11 @@ class Speeds:
         duration_s: float,
         doubts_witnesses: bool,
     ) -> str | None:
-        """Returns why the work up to `head` has too many tokens, if it has. Where its witnesses are
-        in doubt, their tokens count too, and may be as many as all known members can train."""
+        """Returns why the work up to `head` has too many tokens, or None if it does not.
+
+        With `doubts_witnesses`, the witnessed tokens are checked too. They may be as many as all
+        known members can train together.
+        """
         if not (base := self._base_of(head, head.invite)):
             return None
         claimed = _claimed(head, base)
@@ -133,7 +154,7 @@ class Speeds:
         return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"
 
     def allowance(self, node: CoreState, chain: Chain) -> int | None:
-        """Returns how many tokens our next unwitnessed merge may count, if there is a limit."""
+        """Returns how many tokens our next unwitnessed merge may count, or None for no limit."""
         if is_unbounded(node, node.config.credential):
             return None
         own, records = node.invite_of(node.me), chain.records
@@ -153,13 +174,15 @@ class Speeds:
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Base | None:
-        """Returns the last merge before the unwitnessed work; None until another has led one."""
+        """Returns the last merge before the unwitnessed work, or None until another has led one."""
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 
     def _most(self, node: CoreState, base: Base, makers: Iterable[str], duration_s: float) -> int:
-        """Returns the most tokens that the fastest maker can have trained in this time, plus one
-        merge's for the steps that were under way."""
+        """Returns the most tokens that the fastest of the makers can have trained in this time.
+
+        One merge's tokens are added, for the steps that were already under way.
+        """
         known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
         time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
@@ -172,10 +195,11 @@ class Speeds:
 
 
 def is_unbounded(node: CoreState, maker: Credential | None) -> bool:
-    """Whether this maker's tokens count at any speed, and vouch for those before them."""
+    """Returns whether this maker's tokens count at any speed, and vouch for those before them."""
     return node.config.features.speeds_may_rise and maker is not None and maker.is_owners
 
 
 def _claimed(head: Record, base: Base) -> int:
+    """Returns the unwitnessed tokens that the lineage has gained from `base` to `head`."""
     witnessed = max(0, head.tokens_witnessed - base.tokens_witnessed)
     return head.tokens_total - base.tokens_total - witnessed

@@ -1,21 +1,24 @@
-"""Finds the spreader: a peer with the uplink to serve every merge to all."""
+"""Finds the *spreader*: a peer whose uplink is fast enough to serve every merge to all members."""
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
 
 ROOM_PER_COPY = 3.0
-"""For each copy that it serves, a spreader has this many times the synchronizer's uplink. Members
-fill their links with contributions, and the merges of a period are about three times as large."""
+"""A spreader needs this multiple of the synchronizer's uplink for each copy that it serves.
+
+Members fill their uplinks with contributions, and a period's merges are about three times as large.
+"""
 COPIES_MAX = 128
 """The most copies that a spreader serves: half of the requests that a peer takes at once."""
 
 
 def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
-    """Returns who passes on the merges of a synchronizer with `uplink` bytes per second, which then
-    uploads each merge once. It may be this node. None if nobody has the room.
+    """Returns the spreader for a synchronizer with `uplink` bytes per second, if there is one.
 
-    An uplink is only a claim. So in a run that counts by invite the owner's peer comes first, and
-    the keys of a member that has failed are passed over together.
+    The synchronizer then uploads each merge only once. The spreader may be this node.
+
+    An uplink is only a claim. In a run that counts by invite, the bootstrap peer is therefore
+    preferred, and all keys of a member that has failed as spreader are skipped.
     """
     members = node.membership.members
     if not uplink or not node.config.features.saves_bandwidth or len(members) > 2 * COPIES_MAX:

@@ -1,4 +1,8 @@
-"""The state that the quorum roles share: leases, the plan, and due rounds."""
+"""The state that the quorum roles share, on top of `CoreState`.
+
+It answers three questions: what the current plan is, who holds the *lease* to make each fragment's
+next version, and whether a fragment's round is due.
+"""
 
 import statistics
 from collections import deque
@@ -30,25 +34,35 @@ REST_MAX_S = 300.0
 AT_ONCE_MAX = 250
 """Up to this many members, a membership change affects the election at once."""
 DRAWINGS_KEPT = 4
-"""The elections cached per fragment: those of the current attempt and of its deputies."""
+"""The number of elections cached per fragment, enough for an attempt and its deputies."""
 DEAD_ENDS_MAX = 8
-"""After this many attempts with ineligible winners, the best eligible peer of the last one acts.
-Otherwise a swarm that has lost most members would elect mostly dead ones."""
+"""After this many attempts with ineligible winners, the last attempt's best eligible peer leads.
+
+Otherwise a swarm that has lost most of its members would elect mostly dead ones.
+"""
 NUM_DEPUTIES = 2
-"""The number of next candidates that get the synchronizer's heartbeats directly. Sightings would be
-late in a large swarm, and a deputy would take over from a live synchronizer."""
+"""The number of *deputies*, the next candidates, which get the synchronizer's heartbeats directly.
+
+In a large swarm, sightings would arrive late, and a deputy would take over from a synchronizer that
+is still alive.
+"""
 SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
 STALLED_STEPS, STALLED_MIN_S = 10, 5.0
 """A learner that has finished no step for so long counts as slow, whatever its step time."""
 DRAIN_GATHERINGS = 10
-"""Steps that no round could merge in this many timeouts do not hold up the end of the run."""
+"""At the end of the run, steps that no round has merged in this many timeouts are given up."""
 TURNOVERS_MIN, TURNOVERS_MIN_DECAYED, TURNOVERS_MIN_SPARSE_END = 32, 2.0, 0.25
 """Until its values have been sent this many times, much of what a fragment has learnt is still with
-the learners, and its last merge is dense. Decayed rates leave less behind."""
+the learners, and its last merge is dense.
+
+Decayed rates leave less behind.
+"""
 DENSE_UPLOADS = 6
-"""A dense merge is given the time of this many uploads of the model: the contribution, the copies
-of the merge, and audits."""
+"""A dense merge is given the time of this many uploads of the model.
+
+That covers the contribution, the copies of the merge, and the audits.
+"""
 REFUSED_S = 60.0
 """After a failed check, a member's unwitnessed work is refused for this long, doubled each time."""
 
@@ -57,7 +71,7 @@ QuorumRegister = FragmentProgress[Round]
 
 @dataclass
 class Deferral:
-    """An unwitnessed merge of so many tokens that waits until they count; see `speed_limit.py`."""
+    """An unwitnessed merge that waits until all its tokens count; see `speed_limit.py`."""
 
     parent: str
     tokens: int
@@ -70,17 +84,19 @@ class QuorumState(CoreState):
 
     registers: list[QuorumRegister]
     _standing: tuple[int, float | None] | None = None
-    """The membership revision and our own weight, for which the caches are valid."""
+    """The membership revision and our own weight for which the cached elections are valid."""
     _candidates: dict[PeerId, float] = field(default_factory=dict)
     """The uplink in MB/s of each peer that could synchronize."""
     _seats: election.Seats = field(default_factory=election.Seats)
-    """The same by invite, in a run that counts so."""
+    """The candidates grouped by invite, in a run that counts by invite."""
     _leads: claims.Leads = field(default_factory=dict)
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
-    """By fragment: a version, a fence, and the lease that follows from them."""
+    """For each fragment, a cached lease with the version and the fence that it follows from."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
+    """The durations of the last merges, from our invitation until we held the result."""
     takes_last_step: bool = False
+    """Whether the learner has been resumed at the end of the run; see `lacks_last_step`."""
     refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
     """The invites whose unwitnessed work has failed its check here."""
     speeds: Speeds = field(default_factory=Speeds)
@@ -88,16 +104,19 @@ class QuorumState(CoreState):
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
     work_s: float = 0.0
-    """In an RL run: the time from our receipt of a version until its round opened, last time."""
+    """In an RL run: how long after our receipt of a version the last round opened."""
     _too_slow_since: float = inf
 
     @cached_property
     def trust(self) -> OpenTrust:
+        """The policy on what this run signs, checks and bounds."""
         return trust_of(self, self.speeds)
 
     def merge_partners(self, ago_s: float = 0.0) -> list[tuple[str, Heartbeat]]:
-        """Returns the invites and heartbeats of the other nodes that we could merge with, including
-        those that have timed out in the last `ago_s` seconds."""
+        """Returns the invite and heartbeat of each other node that we could merge with.
+
+        That includes nodes that have timed out within the last `ago_s` seconds.
+        """
         ready = self.membership.ready(self.now - ago_s)
         heard = ((self.invite_of(m.peer), m.peer, h) for m, h in ready)
         return [
@@ -107,6 +126,7 @@ class QuorumState(CoreState):
         ]
 
     def training_invites(self) -> set[str]:
+        """Returns the invites of all nodes that can merge now, including ours."""
         own = [self.invite_of(self.me)] if self.ready else []
         return {*own, *(invite for invite, _ in self.merge_partners())}
 
@@ -184,7 +204,10 @@ class QuorumState(CoreState):
         self.syncs_s.append(min(sync_s, max(period_s, PERIOD_LONG_S)))
 
     def density(self, fragment: int, num_members: int = 1, is_dense: bool = False) -> float | None:
-        """Returns the density of our contribution, or of our merge of so many members."""
+        """Returns the density of our contribution, or of our merge of `num_members` contributions.
+
+        Returns None if the run has no planned density, as with a dense codec or fixed rounds.
+        """
         payloads = self.config.adaptive
         if not payloads or not (planned := (self.plan or payloads).density):
             return None
@@ -195,8 +218,11 @@ class QuorumState(CoreState):
         return merge_density(payloads.density_of(fragment, planned), num_members)
 
     def ends_dense(self, register: QuorumRegister) -> bool:
-        """Whether the fragment's last merge is due, and is to be the mean of the learners. If its
-        synchronizer has decided so, our own estimate does not count."""
+        """Returns whether the run is ending, and the fragment's last merge is to be dense.
+
+        A dense merge is the plain mean of the learners. If the synchronizer has decided on one,
+        that overrides our own estimate.
+        """
         if not (self.is_ending and self.config.autoscales and self.config.adaptive):
             return False
         density = (self.plan or self.config.adaptive).density
@@ -211,7 +237,7 @@ class QuorumState(CoreState):
         return density is not None and bool(is_decided or register.version * density < least)
 
     def _is_at_end(self) -> bool:
-        """Whether the learners have trained the run's tokens, which may not be merged yet."""
+        """Returns whether the learners have trained the run's tokens, merged or not."""
         if self.end_tokens is None:
             return False
         are_merged = self.is_ending and all(map(self.has_reached_end, self.registers))
@@ -234,8 +260,10 @@ class QuorumState(CoreState):
 
     @property
     def dense_gather_s(self) -> float:
-        """How much longer each stage of a dense round waits for its members. The merge before it
-        may queue behind the dense uploads of other fragments."""
+        """The extra time for which each stage of a dense round waits for its members.
+
+        The previous merge may be queued behind the dense uploads of other fragments.
+        """
         return self.last_merge_s / 3
 
     def gather_s(self) -> float:
@@ -264,23 +292,26 @@ class QuorumState(CoreState):
         return self.is_slow and work_in_flight.should_skip_install(self, register)
 
     def sits_out(self, round_id: RoundId) -> bool:
-        """Whether our uplink is too slow for this round. The fragments take turns."""
+        """Returns whether our slow uplink makes us skip this round. The fragments take turns."""
         stride = self.plan.stride if self.plan and not self.is_ending else 1
         return (round_id.version + round_id.fragment) % stride != 0
 
     def is_eligible(self, peer: PeerId) -> bool:
-        """Whether the peer may synchronize: it is alive, not banned, and has not timed out."""
+        """Returns whether the peer may synchronize: it is alive, not banned and not timed out."""
         if peer == self.me:
             return peer not in self.faulty
         is_awake = self.is_alive(peer) and self.idle.over(self.member_of(peer), self.now)
         return is_awake and self.cooled_down(peer)
 
     def may_contribute(self, peer: PeerId) -> bool:
-        """Whether to invite the peer. One flagged without proof is, to be screened again."""
+        """Returns whether to invite the peer to a round.
+
+        A peer that is flagged without proof is invited, so that its contribution is screened again.
+        """
         return self.strikes.over(peer, self.now) and not self.proof_against(peer)
 
     def is_closed(self, register: QuorumRegister) -> bool:
-        """Whether the fragment has had the last merge of the run."""
+        """Returns whether the fragment has had the last merge of the run."""
         head = register.chain.head if register.chain else None
         if not self.is_ending:
             return False
@@ -290,7 +321,7 @@ class QuorumState(CoreState):
     def has_last_work(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> bool:
-        """At the end of the run: whether some learner has steps that a merge should take in."""
+        """Returns whether, at the end of the run, some learner still has work to be merged."""
         if self.end.since is None or self.change or self.is_closed(register):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
@@ -300,14 +331,17 @@ class QuorumState(CoreState):
         return not is_late and any(steps or holds_rest for steps, _, _ in learners)
 
     def lacks_last_step(self, register: QuorumRegister) -> bool:
-        """Whether the learner must make one more step to be in the last merge, which needs it for
-        the rest of its work if it is dense, or as a witness."""
+        """Returns whether the learner must take one more step to be in the fragment's last merge.
+
+        A contribution needs at least one step. The last merge needs our contribution if it is
+        dense, to collect our unsent work, or if it would otherwise be unwitnessed.
+        """
         is_idle = register.installed == register.version > 0 and not register.steps
         is_needed = is_idle and (self.ends_dense(register) or self._would_end_lone(register))
         return is_needed and not self.is_closed(register)
 
     def _would_end_lone(self, register: QuorumRegister) -> bool:
-        """Whether the last round has only one member's steps, which all would have to check."""
+        """Returns whether the last round has one member's steps, which all would have to check."""
         if not (self.is_ending and self.end_tokens and self.config.by_invite and register.offer):
             return False
         if not 0 < self.step_s < self.gather_s() / 4 or len(self.training_invites()) < 2:
@@ -320,17 +354,17 @@ class QuorumState(CoreState):
     def _all_have_stopped(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> bool:
-        """Whether every member could answer a last round, or has had the time to."""
+        """Returns whether every member could answer a last round, or has had time to stop."""
         assert self.end.since is not None
         p, version = register.index, register.version
         stopped = all(h.is_ending and h.heads[p].version == version for _, h in ready)
         return stopped or self.now > self.end.since + self.gather_s()
 
     def renew(self, beats: bool) -> bool:
-        """Applies membership changes to the election, and returns whether there were any.
+        """Applies changes of the membership to the elections, and returns whether there were any.
 
-        It runs before and after an event, so that all roles see the same election in between. A
-        large swarm has constant churn, so there it acts only when this node `beats`.
+        This runs before and after each event, so that all roles see the same elections in between.
+        A large swarm changes constantly, so there it acts only once per heartbeat, when `beats`.
         """
         if len(self.membership.members) > AT_ONCE_MAX and not beats:
             return False
@@ -353,7 +387,11 @@ class QuorumState(CoreState):
         return True
 
     def _put(self, peer: PeerId) -> None:
-        """Updates one candidate. A key that is known only by hearsay has no credential."""
+        """Adds, updates or removes one candidate.
+
+        In a run that counts by invite, a key that we know only from sightings has no credential,
+        and so is no candidate.
+        """
         mine = self.uplink_mb_s if self.ready else None
         uplink_mb_s = mine if peer == self.me else self.membership.candidate(peer)
         self._candidates.pop(peer, None)
@@ -361,7 +399,7 @@ class QuorumState(CoreState):
             self._candidates[peer] = uplink_mb_s
 
     def review_leases(self) -> None:
-        """Drops leases that skipped a peer, which may be eligible again."""
+        """Forgets the cached leases that skipped a peer, which may be eligible again."""
         for register in self.registers:
             kept = self._posts.get(register.index)
             if kept and kept[2][2] > register.attempt_in(kept[2][1]):
@@ -400,6 +438,7 @@ class QuorumState(CoreState):
         return lease
 
     def _find_lease(self, register: QuorumRegister) -> Lease:
+        """Returns the lease of the first attempt, from the highest seen on, that can be led."""
         p, term = register.index, self._next_term(register)
         seen = register.attempt_in(term)
         if not self._candidates:
@@ -419,11 +458,11 @@ class QuorumState(CoreState):
         return [*filter(None, (self.drawing(register.index, term, k).first for k in attempts))]
 
     def is_turn_of(self, peer: PeerId, round_id: RoundId) -> bool:
-        """Whether `peer` is the candidate for this attempt, as seen from here."""
+        """Returns whether `peer` is the candidate for this attempt, as seen from here."""
         return peer == self.drawing(round_id.fragment, *round_id.fence).first
 
     def is_due(self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]) -> bool:
-        """Whether the period is over, and no request for time defers the round."""
+        """Returns whether the fragment's period is over, and nothing puts its round off."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
         if deferral := self.deferrals.get(register.index):
@@ -453,10 +492,14 @@ class QuorumState(CoreState):
         return plan.is_due(register.index, register.version, paces)
 
     def has_reached_end(self, register: QuorumRegister) -> bool:
+        """Returns whether the fragment has the run's tokens. That is always so without an end."""
         return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)
 
     def _is_due_for_end(self, register: QuorumRegister, ready: Heard) -> bool:
-        """Whether the rest of the period would be trained at no rate, or not at all."""
+        """Returns whether the round is due early, because the run is almost at its end.
+
+        That is so if the rest of the period would be trained at a rate of zero, or not at all.
+        """
         if self.end_tokens and self.has_reached_end(register):
             return False
         resting = [h for _, h in ready if h.is_resting]
@@ -474,7 +517,10 @@ class QuorumState(CoreState):
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
-        """Whether to wait for slower learners, who get as long again as the median took."""
+        """Returns whether to wait for slower RL learners.
+
+        They get as long again as the median took.
+        """
         steps = [num for num, _ in self.learners(register, ready)]
         is_here = register.installed == register.version
         if not is_here or min(steps) >= self.window(register).opens:
@@ -487,17 +533,18 @@ class QuorumState(CoreState):
     def learners(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> Sequence[tuple[int, bool]]:
-        """Returns the steps on our version, and any request for time, of this learner and then of
-        each active one in `ready`.
+        """Returns each active learner's steps on our version, and whether it asks for time.
 
-        A member on another version counts with 0 steps, unless we have backed off from it: a peer
-        that announces versions that it never serves must not block merges.
+        Our own learner comes first, followed by those in `ready`. A member on another version
+        counts with 0 steps, unless we are backing off from it. That way, a peer that announces
+        versions and never serves them cannot block merges.
         """
         return [(steps, asks) for steps, asks, _ in self._learners(register, ready)]
 
     def _learners(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> Sequence[tuple[int, bool, float]]:
+        """Returns the same as `learners`, and each learner's step time as well."""
         p, version = register.index, register.version
         others = (
             (h.local_steps[p] if here else 0, here and p in h.asks_for_time, h.step_s)

@@ -1,4 +1,4 @@
-"""Routes events and messages to a node's roles in quorum merges."""
+"""The quorum strategy, which routes events and messages to a node's roles."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -30,6 +30,12 @@ _FREQUENT_EVENTS = (events.Woke, events.StepsDone, events.FragmentInstalled, eve
 
 
 class QuorumStrategy(Strategy):
+    """Connects `Node` to the roles of synchronizer, contributor and follower.
+
+    Every node has all three. The follower is the strategy's `fetcher`, and the contributor is a
+    module of functions, because its state is in the registers.
+    """
+
     state_type = QuorumState
     state: QuorumState
     fetcher: Follower
@@ -40,7 +46,7 @@ class QuorumStrategy(Strategy):
         self.fetcher = Follower(state, self.synchronizer)
         self._beats = self._renewed = False
         self._early: dict[int, tuple[PeerId, RoundOpened]] = {}
-        """By fragment, an invitation that has overtaken the merge before it."""
+        """For each fragment, an invitation that arrived before the merge on which it builds."""
 
     @property
     def deadline(self) -> float | None:
@@ -211,8 +217,11 @@ class QuorumStrategy(Strategy):
             self.heartbeats.report_to(synchronizer)
 
     def subscribers(self) -> Sequence[PeerId]:
-        """Returns the next synchronizers, which need our counters, and our deputies. Where all hear
-        all, it is only the synchronizers of rounds that may be waiting for us."""
+        """Returns the next synchronizers, which need our step counts, and our own deputies.
+
+        In a small swarm, where every node hears every other anyway, it returns only the
+        synchronizers of rounds that may be waiting for us.
+        """
         state = self.state
         is_sparing = state.config.features.saves_bandwidth and state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
@@ -257,9 +266,11 @@ class QuorumStrategy(Strategy):
         return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
 
     def _round_opened(self, sender: PeerId, message: RoundOpened) -> None:
-        """Answers an invitation, or keeps one that has overtaken the merge before it, as happens
-        where merges fill the links. Declining would cost us the period, and the round's grace
-        window bounds how long it waits."""
+        """Answers an invitation, or keeps it for later if the merge before it has not arrived yet.
+
+        Invitations overtake merges where merges fill the links. Declining would cost us the
+        period's work, and the round's grace window limits how long it waits for us.
+        """
         state, round_id = self.state, message.round
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
         if is_early and state.config.fills_links and state.ready:
@@ -268,6 +279,7 @@ class QuorumStrategy(Strategy):
             state.send(sender, report)
 
     def _answer_early(self) -> None:
+        """Answers the kept invitations whose base version has arrived."""
         for fragment, (sender, message) in list(self._early.items()):
             if message.round.version <= self.state.registers[fragment].version + 1:
                 del self._early[fragment]
@@ -288,6 +300,7 @@ class QuorumStrategy(Strategy):
             self.state.send(offer.synchronizer, report)
 
     def _round_merged(self, event: events.RoundMerged) -> None:
+        """Commits our own merge, and gives it to the learner."""
         register = self.state.registers[event.round.fragment]
         before = register.version
         self.synchronizer.merged(event)
@@ -297,7 +310,7 @@ class QuorumStrategy(Strategy):
             learner.hand_over(self.state, register)
 
     def _pace(self) -> None:
-        """Updates our requests for time. In the window, the synchronizer hears of it at once."""
+        """Updates our requests for time. Within the window, the synchronizer is told at once."""
         state, news = self.state, []
         for register in state.registers if state.config.times.slack_steps else ():
             asked, register.asks_for_time = register.asks_for_time, self._asks_for_time(register)
@@ -327,12 +340,15 @@ class QuorumStrategy(Strategy):
         return state.pacer.asks_for_time(moment)
 
     def _is_awaited(self, register: QuorumRegister) -> bool:
-        """Whether the fragment is due here, and no round has asked for it yet."""
+        """Returns whether the fragment is due here, and no round has asked for it yet."""
         is_due = self.state.local_steps(register) >= self.state.window(register).opens
         return is_due and not register.offer
 
     def _reports(self) -> bool:
-        """Whether to report our counters this time; a random `REPORTERS_MAX` give the median."""
+        """Returns whether to send our step counts to a synchronizer this time.
+
+        A random `REPORTERS_MAX` members are enough to find the median.
+        """
         share = REPORTERS_MAX / max(1, len(self.state.membership.members))
         return share >= 1 or self.state.rng.random() < share
 
@@ -342,8 +358,11 @@ class QuorumStrategy(Strategy):
 
 
 def _keeps_leases(event: events.Event) -> bool:
-    """Whether the leases need no update after this event. A heartbeat updates them itself, and a
-    peer that fell silent or came back is noticed at our next one."""
+    """Returns whether the leases need no update after this event.
+
+    A heartbeat updates them itself. A peer that has fallen silent or come back is noticed at our
+    own next heartbeat.
+    """
     if isinstance(event, events.MessageArrived):
         return isinstance(event.message, Heartbeat)
     return isinstance(event, _FREQUENT_EVENTS)

@@ -17,13 +17,13 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Committed, Descendant
 
 CLAIM_RATIO_MAX = 4.0
-"""A claimed uplink counts up to this multiple of the median, which bounds a liar's children."""
+"""A claimed uplink counts up to this multiple of the median, so that a liar gets few children."""
 ORDER_NOISE = 0.1
 """Uplinks that differ by less than this share change places at random, to share the load."""
 OBSERVER_RANK = 0.75
-"""The factor on the bootstrap peer's uplink in that order. Learners need the merge sooner."""
+"""The bootstrap peer is ranked by this share of its uplink, as learners need the merge sooner."""
 VERSIONS_BEHIND_MAX = 2
-"""A member whose last heartbeat is further behind the merge could not pass it on."""
+"""A member whose last heartbeat is more versions behind than this could not pass the merge on."""
 
 
 def uses_trees(node: CoreState) -> bool:
@@ -92,6 +92,7 @@ def tell_children(node: CoreState, record: Record, descendants: Sequence[Descend
 
 
 def _is_current(member: Member, record: Record) -> bool:
+    """Returns whether the member is recent enough to apply the merge and pass it on."""
     if record.tokens_of(member.peer):
         return True
     version = member.heartbeat.heads[record.fragment].version if member.heartbeat else -1

@@ -1,7 +1,7 @@
-"""The synchronizer role: opens, closes and commits rounds.
+"""The synchronizer role, which opens, closes and commits rounds.
 
-It holds no state of its own that another could not make anew: a round that dies with its
-synchronizer is opened again by the next attempt, and contributors still have their tokens.
+A synchronizer holds no state that another node could not rebuild. If it dies, the next attempt
+opens its round again, and the contributors still have their tokens.
 """
 
 from collections.abc import Sequence
@@ -33,17 +33,22 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
 
 WITNESSES_MAX = 16
-"""The number of members whose steps start the timeout. It is long, so a rough median will do."""
+"""The number of members whose steps start the timeout. A rough median will do, as that is long."""
 REPEAT_S = 2.0
-"""A member that has not answered a round for so long is asked again with each of its heartbeats."""
+"""A member that has not answered for this long is invited again at each of its heartbeats."""
 REOPEN_S = 1.0
-"""The minimum interval after a failed round. Without it, rounds that fail at once, as when every
-learner declines, would repeat as fast as messages travel."""
+"""The shortest time between the opening of a failed round and that of the next.
+
+Without it, rounds that fail at once, as when every learner declines, would repeat as fast as
+messages travel.
+"""
 LATE_S = 3.0
-"""If a fragment has been due for this long and no round has reached us, members probably disagree
-about the attempt, and we adopt the highest that any has seen."""
+"""If a fragment has been due for this long without a round, we adopt the highest attempt seen.
+
+The members probably disagree about the attempt in that case.
+"""
 SLEPT_HEARTBEATS = 20
-"""A node that has had no event for so many heartbeats has been asleep."""
+"""A node that has had no event for this many heartbeat periods must have been asleep."""
 
 
 class Synchronizer:
@@ -54,7 +59,7 @@ class Synchronizer:
         self.announcer = Announcer(node)
         self.timing = timing_of(node)
         self.owned: list[QuorumRegister] = []
-        """Fragments whose next version is ours to make; see `update_owned`."""
+        """The fragments whose next version this node is elected to make; see `update_owned`."""
         self.explanation = "not the synchronizer"
         self._awake_at_s = node.now
         self._giving_way_since = float("-inf")
@@ -81,8 +86,10 @@ class Synchronizer:
         self._open_what_is_due()
 
     def check_timeout(self) -> None:
-        """Skips a synchronizer that does not act although there is a quorum. This reads all
-        learners' steps for all fragments, so it runs only once per heartbeat."""
+        """Skips each synchronizer that has not merged its due fragment, although there is a quorum.
+
+        This reads every learner's steps for every fragment, so it runs only once per heartbeat.
+        """
         node = self.node
         timeout_s = self.timing.stall_timeout_s()
         ready = node.membership.ready(node.now, WITNESSES_MAX)
@@ -116,6 +123,7 @@ class Synchronizer:
             node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Repeats unanswered invitations to the sender, and takes in the attempts it has seen."""
         for register in self.node.registers:
             if register.round:
                 self._ask_again(register.round, sender)
@@ -142,6 +150,7 @@ class Synchronizer:
             self.update_owned()
 
     def _open_what_is_due(self) -> None:
+        """Opens at most one round, or sets `explanation` to why it opens none."""
         node, times = self.node, self.node.times
         if not self.owned:
             self.explanation = "not the synchronizer"
@@ -172,8 +181,10 @@ class Synchronizer:
         self._open(register)
 
     def _gives_way(self, register: QuorumRegister, ready: Heard) -> bool:
-        """Whether to wait for an older fragment of another synchronizer, for at most one interval
-        between launches. Rounds that open together would share the links, and then stay together.
+        """Returns whether to let an older fragment of another synchronizer go first.
+
+        We wait for at most one interval between launches. Rounds that open together would share the
+        links, and would then stay together.
         """
         node = self.node
         if not node.config.features.streams_merges or node.is_ending or node.learner.at_loop_end:
@@ -205,6 +216,7 @@ class Synchronizer:
         )
 
     def _open(self, register: QuorumRegister) -> None:
+        """Opens the fragment's next round, unless too few members could take part."""
         node, chain = self.node, register.chain
         assert chain
         _, term, attempt = node.synchronizer_of(register)
@@ -241,6 +253,7 @@ class Synchronizer:
         self.invite(register, round_)
 
     def invite(self, register: QuorumRegister, round_: Round) -> None:
+        """Makes this the fragment's open round, and invites its members, which may include us."""
         node, register.round = self.node, round_
         for peer in round_.invited:
             if peer != node.me:
@@ -252,9 +265,10 @@ class Synchronizer:
                 self.report(node.me, report)
 
     def _groups(self, round_id: RoundId) -> Groups:
-        """Returns the groups of a two-stage round, or none if one stage has room for all.
+        """Returns the groups of a two-stage round, or none if one stage has room for all members.
 
-        Suspected members are invited too: in a large swarm most of them are alive.
+        Members that have timed out are invited too, because in a large swarm most of them are
+        alive.
         """
         node, most = self.node, self.node.config.contributors_max
         if not self.timing.has_two_stages():
@@ -270,6 +284,7 @@ class Synchronizer:
         return draw_groups(round_id, [node.me, *members], reliable, most)
 
     def _invited(self, register: QuorumRegister) -> Sequence[PeerId]:
+        """Returns the members to invite to a one-stage round, drawn at random if they are many."""
         node = self.node
         others = [peer for peer in self.timing.invitees(register) if node.may_contribute(peer)]
         mine = [node.me] if node.learner_alive and register.installed is not None else []
@@ -281,6 +296,7 @@ class Synchronizer:
     # ---------------------------------------------------------------- gathering
 
     def report(self, peer: PeerId, report: ContributionReady) -> None:
+        """Takes a member's report that its contribution is ready."""
         register = self.node.registers[report.round.fragment]
         round_ = register.round
         if not round_ or (round_.id, round_.opening) != (report.round, report.opening):
@@ -302,6 +318,7 @@ class Synchronizer:
         node.trust.check_report(round_, part)
 
     def _begin_grace(self, round_: Round) -> None:
+        """Starts the grace window of a round that has just reached its quorum."""
         quorum_s = self.node.now - round_.opened
         self.node.clocks.quorum_s.add(quorum_s)
         if self.node.config.blocks or round_.is_final:
@@ -310,6 +327,7 @@ class Synchronizer:
             round_.grace_until = self.timing.grace_until(round_, quorum_s)
 
     def declined(self, peer: PeerId, message: RoundDeclined) -> None:
+        """Takes a member's refusal, which may carry its signature as a witness."""
         register = self.node.registers[message.round.fragment]
         round_ = register.round
         if round_ and round_.id == message.round and peer in round_.invited:
@@ -321,6 +339,7 @@ class Synchronizer:
                 register.fence = max(register.fence, (round_.id.term, message.attempt))
 
     def _advance(self, register: QuorumRegister, round_: Round) -> None:
+        """Moves an open round on as far as the reports, the downloads and the time allow."""
         if round_.upstream and self._is_orphaned(register, round_):
             self._fails(register, round_, "a later attempt has begun")
             return
@@ -344,7 +363,7 @@ class Synchronizer:
             self._merge_when_pulled(register, round_)
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
-        """Whether the group's synchronizer was replaced, perhaps by this node."""
+        """Returns whether the group's synchronizer was replaced, perhaps by this node."""
         leader, term, attempt = self.node.synchronizer_of(register)
         newest = (term, attempt) if leader == self.node.me else register.fence
         return newest > group.id.fence
@@ -358,6 +377,7 @@ class Synchronizer:
                 self.node.do(PullContribution(round_.id, peer))
 
     def pulled(self, event: events.ContributionPulled) -> None:
+        """Accepts a downloaded contribution, or bans its sender if it differs from the report."""
         round_ = self.node.registers[event.round.fragment].round
         if round_ and round_.id == event.round:
             report = round_.reports.get(event.peer)
@@ -376,6 +396,7 @@ class Synchronizer:
             round_.pull_failed(event.peer, sentence(event.reason))
 
     def _merge_when_pulled(self, register: QuorumRegister, round_: Round) -> None:
+        """Starts the merge once all downloads have ended, or gives up if too few are usable."""
         open_pulls = round_.pulls_open()
         if open_pulls and self.node.now < round_.pull_deadline:
             return
@@ -410,9 +431,11 @@ class Synchronizer:
         return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
 
     def _members_needed(self, register: QuorumRegister, round_: Round) -> int:
-        """Returns the quorum of a two-stage round: half of the invited, for one period. Another
-        node may lead the same round with most members, whose work a quick merge of our few would
-        overwrite."""
+        """Returns the quorum of a two-stage round, which for one period is half of the invited.
+
+        Another node may be leading the same round with most of the members. A quick merge of our
+        few members would overwrite their work.
+        """
         node, since = self.node, register.due_since
         if since is not None and node.now > since + node.times.inner_steps * node.pace_s():
             return 1 if round_.is_final else node.times.quorum
@@ -420,6 +443,7 @@ class Synchronizer:
         return max(node.times.quorum, invited // 2)
 
     def merged(self, event: events.RoundMerged) -> None:
+        """Signs and commits the merge that the shell has made for our round."""
         node, register = self.node, self.node.registers[event.round.fragment]
         round_, chain = register.round, register.chain
         if not round_ or round_.id != event.round or round_.stage is not RoundStage.MERGING:
@@ -448,15 +472,18 @@ class Synchronizer:
             self._fails(register, register.round, event.reason)
 
     def _fails(self, register: QuorumRegister, round_: Round, reason: str) -> None:
-        """Gives up a round and delays the next, which would fail in the same way."""
+        """Gives up a round, and delays the next one, which would fail in the same way."""
         register.reopen_at = round_.opened + REOPEN_S
         if round_.upstream:
             contributor.decline(self.node, round_.upstream, round_.id, reason)
         self.give_up(register, reason)
 
     def notice_sleep(self) -> None:
-        """Gives up the rounds from before a sleep. Their merges would be witnessed, and outweigh
-        all that another member has trained alone since."""
+        """Gives up the open rounds if this machine has just woken from sleep.
+
+        Their merges would be witnessed, and would outweigh everything that another member has
+        trained alone in the meantime.
+        """
         node, before_s = self.node, self._awake_at_s
         self._awake_at_s = node.now + node.clock_offset_s
         has_slept = self._awake_at_s - before_s > SLEPT_HEARTBEATS * node.membership.heartbeat_s
@@ -464,6 +491,7 @@ class Synchronizer:
             self.give_up(register, "this node has been asleep")
 
     def give_up(self, register: QuorumRegister, reason: str) -> None:
+        """Abandons the fragment's open round, if it has one, and records the reason."""
         round_ = register.round
         if not round_:
             return
@@ -480,6 +508,7 @@ class Synchronizer:
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:
+    """Returns how a downloaded contribution differs from its report, or None if it does not."""
     if (report.tokens, report.steps) != (got.tokens, got.steps):
         return "other counters than it reported"
     if report.attestation and report.attestation[:2] != (got.payload_digest, got.num_bytes):

@@ -1,4 +1,4 @@
-"""A synchronizer's invitations and deadlines, in fixed and adaptive runs."""
+"""Decides whom a synchronizer invites and how long it waits, in fixed and in adaptive runs."""
 
 from collections.abc import Sequence
 from statistics import median_low
@@ -9,18 +9,20 @@ from p2pdiloco.strategies.quorum.round import PULL_MIN_S, Round
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 IMPATIENT_MIN_S = 20.0
-"""A live synchronizer is skipped if a fragment has been due for this long without a merge."""
+"""A live synchronizer is skipped once a fragment has been due for at least this long."""
 FIRST_SYNC_S = 60.0
 """The time that an adaptive run allows for a merge, until it has measured one."""
 INVITED_FROM = 4
-"""Invitees are drawn from this multiple of the places in a round, taking the members heard from
-last. Their order is random, and their heads are current."""
+"""Invitees are drawn from the most recently heard members, this many for each place in a round.
+
+Those members come in random order, and the heads that we know of them are current.
+"""
 GROUP_PATIENCE = 3
 """Aggregators get this many times as long as members, because each runs a whole round."""
 WAIT_PATIENCE = 3
 """The uploads for which learners wait may take this many times as long as planned."""
 PULL_BYTES_PER_S_MIN = 64e3
-"""An adaptive round waits for payloads of the usual size at this rate, half a Mbit/s."""
+"""An adaptive round waits long enough for a usual payload to arrive at this rate, 0.5 Mbit/s."""
 
 
 class FixedTiming:
@@ -32,21 +34,25 @@ class FixedTiming:
         """When this node last opened a round."""
 
     def stall_timeout_s(self) -> float:
-        """Returns how long a fragment may be due before its synchronizer is skipped. A round
-        waits for the links three times: for offers, for pulls, and for its merge to spread."""
+        """Returns how long a fragment may be due before its synchronizer is skipped.
+
+        A round waits for the links three times: for the reports, for the downloads, and for its
+        merge to spread.
+        """
         period_s = self.node.times.inner_steps * self.node.pace_s()
         return max(IMPATIENT_MIN_S, 2 * period_s) + 3 * self.node.membership.lag_s
 
     def is_in_round(self, register: QuorumRegister) -> bool:
-        """Whether we lead a round of the fragment or have offered to one."""
+        """Returns whether we lead a round of the fragment or have offered to one."""
         return bool(register.offer or register.round)
 
     def launch_spacing(self, num_owned: int) -> tuple[float, float]:
-        """Returns the time of the last launch, and the least interval until the next."""
+        """Returns when a round was last opened, and the shortest time until the next may open."""
         node = self.node
         return self.launched_at, schedule.launch_floor_s(node.times, node.pace_s(), num_owned)
 
     def has_two_stages(self) -> bool:
+        """Returns whether the swarm is so large that its rounds need aggregators."""
         return False
 
     def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
@@ -73,7 +79,7 @@ class AdaptiveTiming(FixedTiming):
     """Times rounds by the node's plan, or like `FixedTiming` until there is one."""
 
     def stall_timeout_s(self) -> float:
-        """Returns more time in a larger swarm, in which some always plan too short a period."""
+        """Allows more time in a larger swarm, where some nodes always plan too short a period."""
         node = self.node
         timeout_s = max(super().stall_timeout_s(), IMPATIENT_MIN_S * node.membership.slowness)
         timeout_s += WAIT_PATIENCE * node.plan.wait_s if node.plan else 0.0
@@ -113,7 +119,7 @@ class AdaptiveTiming(FixedTiming):
         return self.node.now + grace_s * _patience(round_) + 2 * quorum_s
 
     def pull_s(self, round_: Round) -> float:
-        """Returns a limit that drops a slow upload before members give up on the round."""
+        """Returns a limit that drops a slow upload before the members give up on the round."""
         node = self.node
         if not node.plan:
             return super().pull_s(round_)

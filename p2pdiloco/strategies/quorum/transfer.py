@@ -22,12 +22,17 @@ def plan_catch_up(
     begun: SnapshotInfo | None = None,
     held: Sequence[SnapshotInfo] = (),
 ) -> Plan | None:
-    """Returns how to reach the last of the donor's checked `records`; None if they are not newer.
+    """Plans how to reach the last of a donor's checked `records`. Returns None if it is no better.
 
-    A node on the donor's lineage replays merges, which are far smaller than a state. One on a fork
-    replays them from a snapshot that it has `held` since before. If it has none, may not `replay`,
-    or is `distrusted`, it loads the newest snapshot that a record or the spec vouches for. One that
-    was `begun` is preferred, or a slow link would never finish. Raises PeerError if there is none.
+    A node on the donor's lineage replays the missing merges, which are far smaller than a snapshot.
+    A node on a fork replays them from one of the snapshots that it has `held` since before the
+    fork.
+
+    If the node has no such snapshot, may not `replay`, or is `distrusted`, it loads the donor's
+    newest snapshot that a record or the spec vouches for. A snapshot whose download was `begun` is
+    preferred, because a slow link would otherwise never finish one.
+
+    Raises PeerError if there is no usable snapshot.
     """
     weight = records[-1].weight if records else Weight()
     if chain and (weight < chain.weight or (weight == chain.weight and not distrusted)):
@@ -52,6 +57,7 @@ def plan_catch_up(
 
 
 def _vouched(snapshot: SnapshotInfo, records: Sequence[Record], genesis_digest: str) -> bool:
+    """Returns whether one of the records, or the run spec, has the snapshot's digest."""
     if snapshot.version == 0:
         connected = not records or (records[0].version == 1 and records[0].parent == genesis_digest)
         return connected and snapshot.state_digest == genesis_digest
@@ -63,7 +69,7 @@ def _vouched(snapshot: SnapshotInfo, records: Sequence[Record], genesis_digest: 
 def adopted_chain(
     before: Chain | None, lineage: Sequence[Record], version: int, genesis_digest: str
 ) -> Chain:
-    """Returns the chain after loading `version` of `lineage`, with our connecting records."""
+    """Returns our chain after loading `version` of `lineage`, with our records that lead to it."""
     if not lineage:
         return Chain(0, genesis_digest)
     chain = Chain(lineage[0].version - 1, lineage[0].parent)

@@ -1,6 +1,7 @@
-"""What a node signs, checks and bounds in a round, by the run's [security] keys.
+"""Decides what a node signs, checks and bounds in a round, by the spec's [security] keys.
 
-Each policy adds to the one before it, and `trust_of` chooses one for the life of a node.
+There are three policies, each of which extends the one before: `OpenTrust`, `RobustTrust` and
+`InviteTrust`. `trust_of` chooses one for the life of a node.
 """
 
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from p2pdiloco.strategies.quorum.speeds import Speeds
 
 
 class OpenTrust:
-    """Believes the members' counters, and refuses the fields of the other policies."""
+    """Believes the members' counts, and refuses the fields that only the other policies use."""
 
     def __init__(self, node: CoreState, speeds: Speeds) -> None:
         self.node, self._speeds = node, speeds
@@ -44,7 +45,7 @@ class OpenTrust:
             raise PeerError("a signed report in a run that has none")
 
     def is_witness(self, round_: Round, part: Contributor) -> bool:
-        """Whether a member that has declined our round has validly signed it as a witness."""
+        """Returns whether a member that declined our round has validly signed it as a witness."""
         return False
 
     def screen(self, round_: Round) -> None:
@@ -59,7 +60,7 @@ class OpenTrust:
         return record
 
     def check_records(self, records: Sequence[Record]) -> None:
-        """Raises PeerError unless new, contiguous records have the policy's fields."""
+        """Raises PeerError unless new, consecutive records have the fields of this policy."""
         if any(r.epoch or r.credentials or r.voucher or r.bystander for r in records):
             raise PeerError("a merge record for a run that counts by invite")
         if not self.config.is_robust and (bad := [r for r in records if r.discounted]):
@@ -70,7 +71,7 @@ class OpenTrust:
 
 
 class RobustTrust(OpenTrust):
-    """Has counters signed, screens contributions, and bounds merges."""
+    """Requires signed counts, screens contributions, and bounds merges."""
 
     def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
         part = Contributor(self.node.me, report.tokens, report.steps)
@@ -85,7 +86,10 @@ class RobustTrust(OpenTrust):
             raise PeerError("a report whose counters it has not signed")
 
     def screen(self, round_: Round) -> None:
-        """Has suspects examined too, so that they can clear themselves, but no aggregators."""
+        """Has all contributions screened, and leaves those of suspects out of the merge.
+
+        Suspects are screened too, so that they can clear themselves. Aggregators are not screened.
+        """
         node, parts = self.node, round_.parts
         if round_.groups or not parts:
             return
@@ -155,7 +159,11 @@ class InviteTrust(RobustTrust):
         return replace(record, voucher=voucher)
 
     def _of_one_member(self, record: Record, chain: Chain, round_: Round, invite: str) -> Record:
-        """Adds a bystander as the second witness, or else cuts the tokens to our known speed."""
+        """Completes a merge of one invite's work with a bystander, or else caps its tokens.
+
+        The bystander is the second witness. Without one, only as many tokens count as our witnessed
+        speed allows.
+        """
         node = self.node
         if witness := _bystander(node, round_, invite):
             return replace(record, bystander=witness)
@@ -179,17 +187,19 @@ class InviteTrust(RobustTrust):
 
 
 def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
+    """Returns the policy of the node's run."""
     policy = RobustTrust if node.config.is_robust else OpenTrust
     return (InviteTrust if node.config.by_invite else policy)(node, speeds)
 
 
 def is_lone(node: CoreState, round_: Round) -> bool:
-    """Whether only this node's invite has signed a round whose contributions are pulled."""
+    """Returns whether only our own invite has signed a round, whose merge would be unwitnessed."""
     own = node.invite_of(node.me)
     return set(map(node.invite_of, round_.pulled)) == {own} and not _bystander(node, round_, own)
 
 
 def _bystander(node: CoreState, round_: Round, invite: str) -> Contributor | None:
+    """Returns a bystander of the round that is not flagged and not of `invite`, if any."""
     for peer, attestation in sorted(round_.bystanders.items()):
         if node.invite_of(peer) != invite and peer not in node.faulty:
             return witnesses.bystander(peer, attestation)
@@ -197,5 +207,6 @@ def _bystander(node: CoreState, round_: Round, invite: str) -> Contributor | Non
 
 
 def _discounted(record: Record, tokens: int) -> Record:
+    """Returns the record with this many more of its claimed tokens not counted."""
     total = record.tokens_total - tokens
     return replace(record, discounted=record.discounted + tokens, tokens_total=total)

@@ -1,21 +1,27 @@
-"""Who may lead a round, and when it may merge alone, in a run that counts by invite."""
+"""Decides who may lead a round and when it may merge alone, in a run that counts by invite."""
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 TURNS_SEEN = 16
-"""A member that made more than half of so many merges leads only where we elect it too."""
+"""A member that made over half of this many recent merges may lead only if we elect it too."""
 PATIENCE_MAX_S = 600.0
-"""The longest wait for a second member, as for one that evaluates or checks unwitnessed work."""
+"""The longest wait for a second member. One that is evaluating or in a trial gets all of it."""
 OUTAGE_S = 10.0
-"""A second member is awaited for this long after its timeout. A gap of a few seconds is common at
-home, and an unwitnessed merge would cost the member several evaluations."""
+"""A second member is still waited for this long after its timeout.
+
+Outages of a few seconds are common at home, and an unwitnessed merge would cost that member several
+evaluations.
+"""
 
 
 def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
-    """Whether to join the peer's round. Views differ while members come and go, so one out of turn
-    is joined too, unless its leader keeps taking the others' turns."""
+    """Returns whether to join a round that this peer leads.
+
+    Views of the membership differ while members come and go. We therefore also join a round whose
+    leader we have not elected, unless that leader keeps taking the others' turns.
+    """
     if not node.config.by_invite or not register.chain:
         return True
     invite, elected = node.invite_of(peer), node.synchronizer_of(register)[0]
@@ -26,9 +32,11 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
 
 
 def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
-    """Whether the round that is about to open needs two members. It does while another is
-    there, unless that one has had its time and brought nothing. A synchronizer without a working
-    learner is itself the witness."""
+    """Returns whether the round that is about to open must be signed by two members.
+
+    It must while another member is online, unless we have already waited long enough for that
+    member. A synchronizer without a working learner need not wait, as it is the witness itself.
+    """
     if not node.config.by_invite or node.is_ending:
         return False
     if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):

@@ -12,12 +12,17 @@ from p2pdiloco.strategies.quorum.owner_rollback import check_epoch
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 SIGNATURES_MAX = 512
-"""The most contributors' signatures checked in a page of records, heaviest first: 60 ms."""
+"""The most contributors' signatures that are checked in one page of records, which takes 60 ms.
+
+The records with the most tokens are checked first.
+"""
 
 
 def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) -> None:
-    """Raises PeerError unless the signed, contiguous `records` keep the run's limits and orders. A
-    record that is invalid in itself convicts its synchronizer."""
+    """Raises PeerError unless the signed, consecutive `records` obey the run's limits and orders.
+
+    A record that is invalid regardless of its parent also proves its synchronizer faulty.
+    """
     node = auditor.node
     new = [r for r in records if not chain or chain.digest_at(r.version) != r.digest]
     if node.config.is_robust:
@@ -36,12 +41,16 @@ def check_new(auditor: Auditor, chain: Chain | None, records: Sequence[Record]) 
 
 
 def _remember_successor(node: QuorumState, new: Sequence[Record]) -> None:
-    """Keeps the next merge in case it cannot be fetched, if its own witnesses were verified."""
+    """Remembers a witnessed merge that follows our head, in case it cannot be fetched.
+
+    Only the newest witnessed record has had its witnesses verified, so no other is remembered.
+    """
     if new[0].witnesses and not any(record.witnesses for record in new[1:]):
         node.registers[new[0].fragment].successor = new[0]
 
 
 def _check_each(auditor: Auditor, records: Sequence[Record]) -> None:
+    """Checks each record by itself, and convicts the synchronizer of an invalid one."""
     node, budget = auditor.node, SIGNATURES_MAX
     for record in sorted(records, key=lambda r: -r.tokens):
         budget -= len(record.contributors)
@@ -51,6 +60,7 @@ def _check_each(auditor: Auditor, records: Sequence[Record]) -> None:
 
 
 def _check_amendment(node: QuorumState, parent: Record | None, record: Record) -> None:
+    """Raises PeerError unless the record's amendment is valid. A new one enters our log."""
     order, earlier = record.amendment, parent.amendment if parent else None
     if earlier and (not order or order.rank < earlier.rank):
         raise PeerError(f"{describe(record)} goes back behind an amendment")

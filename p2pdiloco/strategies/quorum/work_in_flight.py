@@ -1,20 +1,24 @@
-"""Decides what becomes of the work that a learner has done while a merge was under way."""
+"""Decides what becomes of *work in flight*: the steps taken while a merge was under way."""
 
 from p2pdiloco.planning import scaling
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 
 SLOW_PERIODS_KEPT = 4
-"""In a scaled run a slow learner keeps up to this many times H steps. Rounds follow so closely that
-it misses most of them."""
+"""Where rounds fill the links, a slow learner keeps up to this many times H steps.
+
+Such rounds follow each other so closely that it misses most of them.
+"""
 
 
 def share_to_keep(node: CoreState, register: FragmentProgress, is_slow: bool) -> float:
-    """Returns the share of its work in flight that the learner keeps. Learners mostly learn the
-    same, so work counts less with each merge that it misses, and is dropped after a few.
+    """Returns the share of its work in flight that the learner keeps when it gets the new head.
 
-    Before the rules of 0.6, and in a script, a slow learner keeps its few steps whole, and the
-    others drop a missed period unless the batch is divided.
+    Learners mostly learn the same things, so work counts less with each merge that it misses, and
+    is dropped after a few.
+
+    Before the rules of 0.6, and in an attached script, a slow learner keeps its few steps whole.
+    Any other learner then drops a period that has missed its round, unless the batch is divided.
     """
     head = register.chain.head if register.chain else None
     if not node.config.keep_in_flight or not head or head.parent != register.handed:
@@ -35,8 +39,10 @@ def share_to_keep(node: CoreState, register: FragmentProgress, is_slow: bool) ->
 
 
 def _weighted_by_age(node: CoreState, register: FragmentProgress, share: float) -> float:
-    """Lowers the share for a learner whose update spans many periods. All merges that arrive
-    during one update count as one, so the later ones take nothing further."""
+    """Lowers the share for a learner whose update spans many periods.
+
+    All merges that arrive during one update count as one, so only the first of them takes anything.
+    """
     if register.installed != register.version - 1:
         return 1.0
     periods = node.update_s / node.plan.period_s if node.plan else 0.0
@@ -44,10 +50,10 @@ def _weighted_by_age(node: CoreState, register: FragmentProgress, share: float) 
 
 
 def should_skip_install(node: CoreState, register: FragmentProgress) -> bool:
-    """Whether a slow learner has steps that missed this merge, and would miss the next too.
+    """Returns whether a slow learner has steps that missed this merge, and would miss the next.
 
-    A learner takes a merge only between updates, and can offer nothing until it has. One whose
-    updates keep ending during a fragment's round would thus never be in that fragment's merges.
+    A learner takes a merge only between updates, and can offer nothing until it has. If its updates
+    keep ending during one fragment's round, it would never be in that fragment's merges.
     """
     config = node.config
     if not (config.features.keeps_fast_pace and config.autoscales) or config.mixes_below_quorum:
