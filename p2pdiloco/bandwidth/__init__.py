@@ -1,5 +1,7 @@
-"""Measures the uplink, and shares it out.
+"""Measures a node's uplink, and divides it among the node's traffic.
 
-`capacity.py` measures what the link can carry. `uplink.py` paces HTTP bodies, so that control
-messages do not queue behind them. `upload_cap.py` divides the user's cap among all traffic.
+`capacity.py` measures what the link can carry, and `relay_share.py` lowers that for traffic through
+a relay. `uplink.py` paces the *bodies* of HTTP messages, such as contributions and merges, so that
+control messages do not queue behind them. `upload_cap.py` divides the user's upload cap among all
+traffic.
 """

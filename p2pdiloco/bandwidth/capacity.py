@@ -1,13 +1,13 @@
-"""Measures the uplink's capacity, which small payloads do not show.
+"""Measures the uplink's capacity, which a run's small payloads do not reveal.
 
 A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a busy CPU can only
 make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
-its estimate. It also decides when to probe, and whom.
+its estimate. The meter also decides when to probe, and which peer.
 
-One peer shows no more than its own downlink. A relay serves many, so it splits each upload among
-several, whose downlinks add up.
+A probe to one peer cannot show more than that peer's downlink. A relay needs to know more, because
+it serves many peers. It therefore splits each upload among several, whose downlinks add up.
 
-The caller owns clock and sockets. Rates are in bytes per second.
+The caller owns the clock and the sockets. Rates are in bytes per second.
 """
 
 import random
@@ -16,21 +16,33 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 
 CAPACITY_MAX = 16e6
-"""A faster link is reported as this. Short uploads cannot tell more, nor do elections use it."""
+"""Faster links are reported as this rate.
+
+Short uploads cannot show more, and elections ignore it.
+"""
 UPLOADS_KIB = (4, 8, 8, 16, 16, 32, 64, 128, 256, 448, 1024, 2048)
-"""The first takes 0.27 s at 120 kbit/s, and the last 0.17 s at 100 Mbit/s. They grow slowly at
-first, so that the one that outlasts a shaper's burst does not time out on a very slow link.
-Together they are less than twice the last, which is what a receiver allows for a probe."""
+"""The sizes of a probe's uploads.
+
+The first takes 0.27 s at 120 kbit/s, and the last 0.17 s at 100 Mbit/s. They grow slowly at first,
+so that the upload which outlasts a traffic shaper's burst does not time out on a very slow link.
+Their sum is less than twice the last, which is what a receiver allows for one probe.
+"""
 UPLOAD_BYTES_MAX = UPLOADS_KIB[-1] << 10
 BURST_RATIO, BURST_BYTES_MAX = 1.25, 256 << 10
 """If the upload before was this much faster, a shaper's burst may have reached into the timed one,
-and another is made. In a larger upload the rest of a burst does not matter."""
+and another is made.
+
+In a larger upload the rest of a burst does not matter.
+"""
 OTHERS_MAX = 0.2
-"""The node's other writes count up to this share of an upload. Of a burst, not all are ahead."""
+"""The node's other writes count for at most this share of an upload, as not all are ahead of it."""
 PINGS = 3
-"""Empty uploads measure the round trip. The first may have to open a connection."""
+"""The number of empty uploads that measure the round trip. The first may open a connection."""
 ROUND_TRIP_MAX_S = 0.7
-"""No more is subtracted, or a peer that answers pings late could make any link look fast."""
+"""The longest round trip that is subtracted from an upload's time.
+
+Otherwise a peer that answers pings late could make any link look fast.
+"""
 LONG_ENOUGH_S, LONG_ENOUGH_MAX_S = 0.25, 0.65
 """An upload this long stands out from jitter, and one twice as long endangers no heartbeat."""
 WIDTH_MAX = 16
@@ -39,30 +51,35 @@ WIDTH_MAX = 16
 PROBES_MAX = 3
 """A new estimate is the best of this many probes."""
 PROBE_GAP_S = 1.0
-"""Bodies and messages catch up between two probes."""
+"""The pause between two probes, in which bodies and messages catch up."""
 TOLERANCE = (0.87, 1.12)
-"""A result between these multiples of the estimate confirms it, so that noise does not change
-plans and elections. Most noise makes a link look slower."""
+"""A result between these multiples of the estimate confirms the estimate.
+
+Noise thus changes neither plans nor elections. Most noise makes a link look slower.
+"""
 TOLERANCE_FAST = (0.75, 1.25)
 """The tolerance for a link so fast that even the largest upload is too short to be timed well."""
 PAUSE_S = 15.0
+"""The first pause between measurements. It grows while they confirm the estimate."""
 EARLY_S = 90.0
-"""For this long after the first probe, the pause between measurements does not triple."""
+"""For this long after the first probe, that pause does not grow by `PAUSE_GROWTH`."""
 PAUSE_GROWTH = 3.0
 PAUSE_MAX_S = 7200.0
 BUSY_SHARE = 0.02
-"""A probe fills the link and its queue. Once the estimate is confirmed, even the early probes take
-no more than this share of the time."""
+"""A probe fills the link and its queue.
+
+Once the estimate is confirmed, even the early probes take no more than this share of the time.
+"""
 
 BUDGET_PER_S, BUDGET_SHARE = 4e6 / 3600, 0.005
 """In the long run, probes take at most 4 MB an hour, and at most this share of the link."""
 CREDIT_S = 16 * 3600.0
-"""The budget of this much time may be spent ahead: enough for the start and a few changes."""
+"""The budget of this much time may be spent in advance, on the start and a few changes."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """Uploads to one peer, until one takes long enough to be timed.
+    """A series of growing uploads to one peer, until one takes long enough to be timed.
 
     Starting small keeps the queue short on a link that has just become slower. The early uploads
     also open TCP's window, and use up the burst that a traffic shaper allows.
@@ -77,7 +94,7 @@ class Probe:
     round_trip_s: float = ROUND_TRIP_MAX_S
     """The shortest known round trip. The caller may know one, as all pings may be queued."""
     receivers: list[str] = field(default_factory=list)
-    """Those who share the next upload: at first `peer`, and more if the node is a relay."""
+    """The peers that share the next upload: `peer`, and further ones if this node is a relay."""
     _trips_s: dict[str, float] = field(default_factory=dict)
     _num_pings: int = 0
     _sizes_kib: list[int] = field(default_factory=lambda: list(UPLOADS_KIB))
@@ -86,8 +103,11 @@ class Probe:
     _is_repeat: bool = False
 
     def answered(self, took_s: float, other_bytes: float = 0.0) -> None:
-        """The peer confirmed the upload of `next_bytes`, this long after it began. The node wrote
-        `other_bytes` meanwhile, which queue behind this upload and in front of the next."""
+        """Records that the peer has confirmed the upload of `next_bytes`, after `took_s`.
+
+        The node wrote `other_bytes` in the meantime. They queued behind this upload, and so are
+        ahead of the next.
+        """
         size = self.next_bytes
         assert size is not None
         self.sent_bytes += size
@@ -100,10 +120,11 @@ class Probe:
             self.next_bytes = self._sizes_kib.pop(0) << 10 if self._num_pings == PINGS else 0
 
     def answered_by(self, took_s: Mapping[str, float], other_bytes: float = 0.0) -> None:
-        """These `receivers` confirmed their equal pieces of `next_bytes`. The others are dropped.
+        """Records when each receiver confirmed its equal piece of `next_bytes`.
 
-        When the k-th was done, the link had carried k pieces. The best k counts, so that a slow
-        peer hides nothing. The first half is left out, since a shaper's burst may have carried it.
+        Receivers that are not in `took_s` are dropped. When the k-th receiver was done, the link
+        had carried k pieces. The k that gives the highest rate counts, so that a slow peer hides
+        nothing. The first half is left out, because a shaper's burst may have carried it.
         """
         num_pieces, self.receivers, trips = len(self.receivers), list(took_s), self._trips_s
         trips |= {peer: min(trips.get(peer, ROUND_TRIP_MAX_S), s) for peer, s in took_s.items()}
@@ -118,6 +139,7 @@ class Probe:
             self.answered(self.round_trip_s + whole_s, other_bytes)
 
     def _timed(self, size: int, ahead_bytes: float, sending_s: float) -> None:
+        """Chooses the next upload after one that took `sending_s`, or ends the probe."""
         carried = size + ahead_bytes
         rate = min(CAPACITY_MAX, carried / sending_s) if sending_s > 0 else CAPACITY_MAX
         largest = UPLOAD_BYTES_MAX // 2 if rate == CAPACITY_MAX else UPLOAD_BYTES_MAX
@@ -132,13 +154,15 @@ class Probe:
             self.rate, self.next_bytes = rate, None
 
     def failed(self) -> None:
-        """The upload was refused or timed out, which says nothing about our link."""
+        """Ends the probe after a refused or timed-out upload, which says nothing about our link."""
         self.sent_bytes += self.next_bytes or 0
         self.next_bytes = None
 
     def _long_enough_s(self) -> float:
-        """Returns the shortest upload that counts. On a long path, slow start or lost packets alone
-        cost several round trips."""
+        """Returns the shortest upload whose time counts.
+
+        On a long path, slow start or lost packets alone cost several round trips.
+        """
         return min(LONG_ENOUGH_MAX_S, LONG_ENOUGH_S + 5 * self.round_trip_s)
 
 
@@ -168,6 +192,7 @@ class CapacityMeter:
         return any(probe.rate for probe in self._probes)
 
     def is_due(self, now: float, messages_queue: bool) -> bool:
+        """Returns whether to probe now. Messages that queue are a reason to probe early."""
         waited_s = now - self._probed_at
         if self._probes:
             return waited_s >= PROBE_GAP_S
@@ -178,8 +203,11 @@ class CapacityMeter:
     def begin(
         self, peers: Sequence[str], direct: Collection[str], now: float, width: int = 1
     ) -> Probe:
-        """Picks one of `peers`: preferably not yet asked, not relayed, and the best last time.
-        Direct ones join it, up to `width` in all."""
+        """Starts a probe to one of `peers`.
+
+        It prefers a peer that this measurement has not probed yet, then one with a `direct`
+        connection, then the best one of last time. Further direct peers join it, up to `width`.
+        """
         self._started_at = min(self._started_at, now)
         if not self._probes and now < self._probed_at + self._pause_s:
             self._alarm_pause_s = max(PAUSE_S, PAUSE_GROWTH * self._alarm_pause_s)
@@ -207,6 +235,7 @@ class CapacityMeter:
         return low * self.estimate < rate < high * self.estimate
 
     def _conclude(self, best: Probe, now: float) -> None:
+        """Ends the measurement: updates the estimate, and chooses the pause until the next."""
         self._probes.clear()
         if best.rate is None:
             self._pause_s = PAUSE_S

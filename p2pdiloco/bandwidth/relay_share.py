@@ -12,28 +12,35 @@ from dataclasses import dataclass
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 
 SHARE_MIN, SLOWDOWN_MAX = 8e3, 32
-"""Uplinks and users come from peers' records. Whatever they claim, a member keeps 64 kbit/s, and
-its own uplink divided by this."""
+"""Uplinks and users come from peers' records.
+
+Whatever they claim, a member keeps 64 kbit/s, and its own uplink divided by this.
+"""
 
 FREE_RELAY_RATE = 500e3
-"""A member plans to send at most 4 Mbit/s through free relays. They publish no limit and may not be
-probed, so this is our own restraint as guests."""
+"""A member plans to send at most 4 Mbit/s through free relays.
+
+They publish no limit and may not be probed, so this is our own restraint as guests.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayLoad:
-    """What the records of a run say of one relay."""
+    """A relay's uplink and users, according to the records of the run's peers."""
 
     uplink: float
-    """As the relay has measured it, or 0 if it does not tell."""
+    """The uplink as the relay has measured it, or 0 if the relay does not publish it."""
     users: frozenset[str]
     is_dedicated: bool
-    """Any other relay is a member or a bootstrap peer, and needs a part for itself."""
+    """Whether it only relays.
+
+    Any other relay is a member or a bootstrap peer, and needs a part too.
+    """
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Share:
-    """The most that a member may send in all, because of `relay`."""
+    """The limit that `relay` puts on the total rate at which a member may send."""
 
     rate: float
     relay: str
@@ -48,12 +55,14 @@ def tightest_share(
     routes: Mapping[str, Sequence[str]],
     observers: Collection[str] = (),
 ) -> Share | None:
-    """Returns the share that is below our `measured` uplink (0 if unknown), if there is one.
+    """Returns the smallest limit that a relay puts on us, if it is below our `measured` uplink.
 
-    `routes` has the relays through which we reach each member, and none for a direct connection.
-    We are taken to send as much to each, so a relay for half of them allows twice its part.
-    `observers` do not train. As a relay, such a peer needs no part for itself: a merge that it
-    serves would have crossed its uplink anyway.
+    `measured` is 0 if unknown. `routes` lists the relays through which we reach each member, and
+    none for a direct connection. We assume that we send equally much to each member, so a relay
+    that carries half of them allows us twice our part of its uplink.
+
+    `observers` do not train. As a relay, such a peer needs no part for itself, because a merge that
+    it serves would have crossed its uplink anyway.
     """
     carried = Counter(relay for relays in routes.values() for relay in relays)
     least, shares = max(SHARE_MIN, measured / SLOWDOWN_MAX), []
@@ -75,8 +84,10 @@ def tightest_share(
 def free_relay_share(
     measured: float, routes: Mapping[str, Sequence[str]], free_relays: Collection[str]
 ) -> Share | None:
-    """Returns the share that keeps our traffic through all free relays within `FREE_RELAY_RATE`,
-    if that is below our `measured` uplink. The arguments are as for `tightest_share`."""
+    """Returns the limit that keeps our traffic through free relays within `FREE_RELAY_RATE`.
+
+    Returns None unless that is below our `measured` uplink. See `tightest_share` for the arguments.
+    """
     in_use = [relays[0] for relays in routes.values() if relays and relays[0] in free_relays]
     if not in_use:
         return None

@@ -1,16 +1,16 @@
-"""A token bucket for HTTP bodies that keeps control messages from queuing.
+"""Paces HTTP bodies with a token bucket, so that control messages do not queue behind them.
 
-The uplink's capacity may change, so the rate follows the round trips of our own messages. While
-they stay within `DELAY_S` of the best, the rate grows. Once they do not, the link is saturated, and
-the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with one-way delays;
-round trips suffice here, because our own bodies fill the link.
+The uplink's capacity may change, so the bucket's rate follows the round trips of our own messages.
+While they stay within `DELAY_S` of the best round trip, the rate grows. Once they do not, the link
+is saturated, and the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with
+one-way delays. Round trips are enough here, because it is our own bodies that fill the link.
 
-Once the capacity has been measured (`capacity.py`), bodies leave in short turns and only as fast as
-the link drains, so the router's queue stays short for everybody who shares it. Bulk bodies such as
-states take the turns that a round's bodies leave. A slow link cannot be kept that responsive, and
-lets a small payload go at once.
+Once `capacity.py` has measured the link, bodies leave in short *turns*, and only as fast as the
+link drains. The router's queue then stays short for everybody who shares it. *Bulk* bodies, such as
+snapshots, take the turns that the bodies of rounds leave free. A slow link cannot be kept that
+responsive, so there a small payload leaves at once.
 
-The caller owns clock and sockets, and waits for `wait_s` before it writes.
+The caller owns the clock and the sockets, and waits for `wait_s` before it writes.
 """
 
 from collections import deque
@@ -22,39 +22,49 @@ from math import inf
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 
 DELAY_S = 0.15
-"""This is above a busy machine's jitter, and far below the 3 s timeout of a member."""
-PACED_DELAY_S = 0.04
-"""The delay limit where our turns alone would keep the queue shorter than this."""
-PACED_HEADROOM = 0.9
-"""A delay between the two lowers the rate only to this share, since it may be jitter."""
-HEADROOM = 0.75
-"""Bodies get this share of the measured capacity; the rest is for messages and the backlog."""
-GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
-"""The rate's relative growth per second while the bucket limits and nothing queues. It starts
-slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`."""
-RATE_MIN = 16 * 1024.0
-"""Bytes per second. Delays push the rate no lower, or no lower than half of a slower link."""
-BURST_S = 0.25
-"""The bucket holds what leaves in so much time."""
-WRITE_S = 0.1
-"""With writes this short, each of 100 concurrent bodies moves within its 10 s timeout.
+"""The queueing delay that counts as saturation.
+
+It is above a busy machine's jitter, and far below the 3 s after which a member times out.
 """
+PACED_DELAY_S = 0.04
+"""Replaces `DELAY_S` where our turns alone would keep the queue shorter than this."""
+PACED_HEADROOM = 0.9
+"""A delay between those two limits lowers the rate only to this share, since it may be jitter."""
+HEADROOM = 0.75
+"""After saturation, bodies get this share of the throughput.
+
+The rest is for messages and backlog.
+"""
+GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
+"""The rate's relative growth per second while the bucket limits and nothing queues.
+
+It starts slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`.
+"""
+RATE_MIN = 16 * 1024.0
+"""The lowest rate in bytes per second to which delays push it, or half the link if that is less."""
+BURST_S = 0.25
+"""The bucket holds the bytes that leave in this much time."""
+WRITE_S = 0.1
+"""A write lasts this long, so that each of 100 concurrent bodies moves within its 10 s timeout."""
 MEASURED_S = 3.0
 """Throughput is measured over this long, and a new rate gets as long to take effect."""
 TRIPS = 3
-"""Several round trips are judged together, because one delay may be the peer's."""
+"""This many round trips are judged together, because a single delay may be the peer's fault."""
 TRIPS_KEPT_S = 5.0
 """Older round trips say nothing about the link as it is now."""
 BEST_KEPT_S = 300.0
-"""The best round trip to a peer is looked for among those of five minutes: routes change."""
+"""The best round trip to a peer is forgotten after this long, because routes change."""
 BEST_MAX_S = 0.5
-"""A longer round trip is no baseline unless pings take as long: the link was full all along."""
+"""A longer round trip is no baseline, unless pings take as long.
+
+It means that the link was full.
+"""
 PEERS_MAX = 256
 
 LIGHT_SHARE = 0.5
-"""While bodies use less of the link than this, a short delay is due to a burst or a busy CPU."""
+"""While bodies use less than this share of the link, a short delay is blamed on a burst or CPU."""
 CAPACITY_ASSUMED = 256 * 1024.0
-"""This decides what is light use of a link that was never measured or full."""
+"""The capacity by which light use is judged, on a link that was never measured or saturated."""
 DANGEROUS_S = 1.0
 """A delay this long threatens heartbeats, so it lowers the rate even if little is sent."""
 RECOVERY = 1.5
@@ -64,10 +74,13 @@ BODY_SHARE = 0.9
 TURN_S, TURN_BYTES_MIN = 0.015, 1400
 """One write takes this much of the link, or a packet."""
 QUEUE_S = 0.025
-"""A round's write leaves when this much is left in front of it, so a timer may be as late without
-idling the link. With the write itself, the queue stays below the 50 ms that a ping may rise."""
+"""A round's write leaves when the queue ahead of it is this short.
+
+A timer may then be this late without idling the link. Including the write itself, the queue stays
+below the 50 ms by which a ping may rise.
+"""
 BULK_WAIT_TURNS = 10
-"""A bulk write waits at most this long. Bulk bodies therefore keep a tenth of the link."""
+"""A bulk write waits for at most this many turns, so bulk bodies keep a tenth of the link."""
 PROBE_WAIT_MAX_S = 1.5
 """A write waits at most this long for a probe, or its receiver would ask another donor."""
 SLOW_LINK = 100e3
@@ -94,16 +107,19 @@ class Uplink:
     _tokens: float = 0.0
     _filled_at: float = 0.0
     _held_back: bool = False
+    """Whether the bucket has delayed a write since the rate was last adapted."""
     _looked_at: float = -inf
     _lowered_at: float = -inf
     _sent: deque[tuple[float, int]] = field(default_factory=deque)
     _best: dict[str, _Best] = field(default_factory=dict)
     """The best round trip to each peer; the peer that answered last comes last."""
     _delays: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TRIPS))
-    """When a message was answered, and how much later than the best one to that peer."""
+    """For each recent message: when it was answered, and its delay beyond that peer's best."""
     capacity: float | None = None
-    """The measured capacity in bytes per second, in runs that measure it, or the share of a
-    relay's uplink if that is less."""
+    """The measured capacity in bytes per second, or our share of a relay's uplink if that is less.
+
+    It is None in runs that do not measure it.
+    """
     allowed: float | None = None
     """The rate that the user's upload cap leaves for bodies. `upload_cap.py` enforces it."""
     _prompt_at: float = -inf
@@ -118,7 +134,7 @@ class Uplink:
 
     @contextmanager
     def probing(self) -> Iterator[None]:
-        """Makes bodies yield to a probe. Its delays are disregarded."""
+        """Makes bodies yield to a probe, and disregards the delays that the probe causes."""
         self._is_probing = True
         try:
             yield
@@ -127,7 +143,7 @@ class Uplink:
             self._delays.clear()
 
     def measured(self, capacity: float) -> None:
-        """Takes a measurement, which replaces what delays have suggested."""
+        """Takes a measured capacity, which replaces the rate that delays have suggested."""
         self._measured = capacity
         self.capacity = capacity = min(capacity, self._share)
         if self.rate is not None:
@@ -150,7 +166,7 @@ class Uplink:
     # ---------------------------------------------------------------- bodies that yield
 
     def must_yield(self, is_bulk: bool) -> bool:
-        """Whether a body lines up behind others, by `yield_bytes` and `yield_s`."""
+        """Returns whether a body must let others go first, using `yield_bytes` and `yield_s`."""
         return self._is_paced and (is_bulk or self._is_probing)
 
     def yield_bytes(self, most: int) -> int:
@@ -158,8 +174,10 @@ class Uplink:
         return int(min(most, max(TURN_BYTES_MIN, self._drain_rate() * TURN_S)))
 
     def yield_s(self, since: float, now: float) -> float:
-        """Returns how long a write, first in line from `since`, waits before it asks again; 0 to
-        go."""
+        """Returns how long a yielding write waits before it asks again, or 0 if it may go now.
+
+        The write has been first in line from the time `since`.
+        """
         turn_s = max(TURN_S, TURN_BYTES_MIN / self._drain_rate())
         if self._is_probing:
             return max(0.0, min(turn_s, since + PROBE_WAIT_MAX_S - now))
@@ -171,8 +189,11 @@ class Uplink:
 
     @property
     def _queue_s(self) -> float:
-        """The longest queue that the bodies of rounds may build, in seconds. An upload cap that is
-        as tight as the link paces them by itself."""
+        """The longest queue, in seconds, that the bodies of rounds may build.
+
+        It is unlimited if the upload cap is about as tight as the link, and so paces them by
+        itself.
+        """
         if not self.capacity or self.capacity > HEADROOM * (self.allowed or inf):
             return inf
         if self.capacity < SLOW_LINK:
@@ -180,6 +201,7 @@ class Uplink:
         return QUEUE_S
 
     def _drain_rate(self) -> float:
+        """Returns the bytes per second at which we assume that written bodies leave."""
         if self.capacity is None or self.capacity >= CAPACITY_MAX:
             return self.rate or inf
         return min(self.rate or inf, BODY_SHARE * self.capacity)
@@ -195,7 +217,7 @@ class Uplink:
         return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
 
     def wait_s(self, num_bytes: int, now: float) -> float:
-        """Books so many bytes, and returns the seconds after which they may leave."""
+        """Books a write of `num_bytes`, and returns the seconds after which it may leave."""
         self._sent.append((now, num_bytes))
         self._forget(now)
         ahead_s = max(0.0, self._drained_at - now)
@@ -216,8 +238,10 @@ class Uplink:
     # ---------------------------------------------------------------- messages
 
     def round_trip(self, peer: str, took_s: float, now: float, path_s: float = 0.0) -> None:
-        """Records that a message to `peer` was answered, or given up, after `took_s`. `path_s` is
-        the shortest ping to it."""
+        """Records that a message to `peer` was answered, or given up, after `took_s`.
+
+        `path_s` is the shortest ping to that peer.
+        """
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
             best = _Best(min(took_s, max(BEST_MAX_S, path_s)), now)
@@ -234,11 +258,14 @@ class Uplink:
             self._looked_at = now
 
     def best_round_trip_s(self, peer: str) -> float:
+        """Returns the best round trip to the peer, or infinity if none is a valid baseline."""
         return best.took_s if (best := self._best.get(peer)) and best.took_s < BEST_MAX_S else inf
 
     def delay_s(self, now: float) -> float:
-        """Returns the queueing delay, beyond what a slow link is meant to have. It is the least of
-        the newest, since a peer may itself be slow."""
+        """Returns the queueing delay, beyond what a slow link is meant to have.
+
+        It is the least of the newest delays, since a single peer may itself be slow.
+        """
         delays = [delay_s for at, delay_s in self._delays if at > now - TRIPS_KEPT_S]
         return min(delays) if len(delays) == TRIPS else 0.0
 
@@ -252,6 +279,7 @@ class Uplink:
             self._sent.popleft()
 
     def _adapt(self, now: float) -> None:
+        """Raises the rate if messages are not delayed, and lowers it if our bodies delay them."""
         is_strict = self._is_paced and self._queue_s == QUEUE_S
         if self.delay_s(now) <= (PACED_DELAY_S if is_strict else DELAY_S):
             self._grow(now)
@@ -260,7 +288,7 @@ class Uplink:
         self._held_back = False
 
     def _is_saturated(self, now: float) -> bool:
-        """Whether our own bodies explain the delay."""
+        """Returns whether our own bodies explain the delay."""
         sent = self.sent_per_s(now)
         if sent <= self._rate_min:
             return False

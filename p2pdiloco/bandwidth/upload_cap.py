@@ -1,12 +1,12 @@
-"""Shares the user's upload cap among all of the node's traffic.
+"""Divides the user's upload cap among all of the node's traffic.
 
-One token bucket counts bytes as they are on the wire. Senders wait for it in four lanes, which are
-served by start-time fair queueing (Goyal et al., 1996). Costs are estimates. Where the system
-counts what really left, the bucket also pays for the rest: retransmissions, and what p2pd sends by
-itself.
+One token bucket counts bytes as they are on the wire. Senders wait for it in four *lanes*, which
+are served by start-time fair queueing (Goyal et al., 1996). The cost of each write is an estimate.
+If the operating system counts what has really left, the bucket also pays for the difference, such
+as retransmissions and what p2pd sends by itself.
 
-`uplink.py` keeps bodies below what the link carries; this keeps everything below what the user
-allows. The caller owns clock and sockets. Rates are in bytes per second.
+`uplink.py` keeps bodies below what the link can carry, while this module keeps all traffic below
+what the user allows. The caller owns the clock and the sockets. Rates are in bytes per second.
 """
 
 from collections.abc import Hashable
@@ -15,21 +15,26 @@ from enum import Enum
 from typing import Generic, TypeVar
 
 UPLOAD_CAP_MIN = 500e3 / 8
-"""Heartbeats to eight members and their answers take a quarter of this. With less, they would
-crowd out the merges."""
+"""The lowest cap. Heartbeats to eight members and their answers take a quarter of it.
+
+Under a lower cap they would crowd out the merges.
+"""
 WINDOW_S = 10.0
 """The cap holds for the mean over any period this long."""
 SHARE = 0.85
-"""The bucket fills at this share of the cap. The rest is for what cannot be held back, such as the
-acknowledgements of the first window of a download."""
+"""The bucket fills at this share of the cap.
+
+The rest is for what cannot be held back, such as the acknowledgements of the first window of a
+download.
+"""
 BURST_S = 0.2
-"""The bucket holds what leaves in so much time, so that a late timer loses nothing."""
+"""The bucket holds the bytes that leave in this much time, so that a late timer loses nothing."""
 TURN_S = 0.02
-"""A turn takes this much of the cap, so each of 100 bulk bodies moves within a peer's 10 s."""
+"""The duration of a turn at the cap, so that each of 100 bulk bodies moves within a peer's 10 s."""
 MESSAGE_SHARE = 0.25
 """Messages get this share of the rate even while the bucket is in debt."""
 DEBT_MAX_S = 5.0
-"""Bodies stop for no longer than this, which is half of a peer's patience."""
+"""A debt stops bodies for at most this long, which is half of a peer's timeout."""
 RATE_SHARE_MIN = 0.25
 """However much is stuck on the way to a dead peer, the others get this share of the rate."""
 
@@ -65,7 +70,7 @@ def cost_of_writing(num_bytes: int) -> float:
 
 
 def cost_of_reading(num_bytes: int) -> float:
-    """Estimates the bytes that the interface sends because so many have arrived."""
+    """Estimates the bytes that the interface sends to acknowledge `num_bytes` that have arrived."""
     return ACKNOWLEDGEMENTS * num_bytes + READ_BYTES
 
 
@@ -76,7 +81,11 @@ def body_rate(cap: float) -> float:
 
 @dataclass
 class UploadCap(Generic[Ticket]):
-    """The token bucket and its lanes. Tickets wait with a cost, and `take_due` lets them pass."""
+    """The token bucket and its lanes.
+
+    A sender adds a *ticket* with its cost to a lane, and waits until `take_due` returns that
+    ticket.
+    """
 
     cap: float
     _filled_at: float
@@ -85,6 +94,7 @@ class UploadCap(Generic[Ticket]):
     _unconfirmed: float = 0.0
     """Bytes that were paid for, but not yet seen to leave."""
     _backlog: int = 0
+    """The bytes that were in the system's buffers at the last measurement."""
     _waiting: dict[Lane, dict[Ticket, float]] = field(
         default_factory=lambda: {lane: {} for lane in Lane}
     )
@@ -122,7 +132,7 @@ class UploadCap(Generic[Ticket]):
             waiting.pop(ticket, None)
 
     def take_all(self) -> list[Ticket]:
-        """Empties the lanes, when this cap ends."""
+        """Empties the lanes and returns their tickets, for when this cap is lifted or replaced."""
         tickets = [ticket for waiting in self._waiting.values() for ticket in waiting]
         self._waiting = {lane: {} for lane in Lane}
         return tickets
@@ -147,18 +157,21 @@ class UploadCap(Generic[Ticket]):
         return ticket
 
     def spend(self, cost: float, now: float) -> None:
-        """Pays for what has left without waiting."""
+        """Charges the bucket for bytes that have left, even if that puts it into debt."""
         self._fill(now)
         self._tokens = max(self._tokens - cost, -SHARE * self.cap * DEBT_MAX_S)
         self._unconfirmed += cost
 
     def confirm(self, cost: float) -> None:
-        """Confirms paid bytes that no measurement will see."""
+        """Treats paid bytes as sent, because no measurement will see them leave."""
         self._unconfirmed = max(0.0, self._unconfirmed - cost)
 
     def measured(self, sent_bytes: int, backlog_bytes: int, now: float) -> None:
-        """Records the bytes that the interface has sent since the last call. The backlog lies in
-        the system's buffers and may leave at any moment, so the window keeps room for it."""
+        """Records the bytes that the interface has sent since the last call.
+
+        The backlog is in the system's buffers and may leave at any moment, so the rate is lowered
+        to keep room for it.
+        """
         self.spend(max(0.0, sent_bytes - self._unconfirmed), now)
         self._unconfirmed = min(self._unconfirmed - sent_bytes, self._rate * BURST_S)
         self._backlog = backlog_bytes

@@ -1,5 +1,5 @@
-"""The user's limits on a node (docs/how-to/member.md).
+"""The limits that a user puts on a node, as described in docs/how-to/member.md.
 
-`settings.py` has the limits and their text form. From them, `decision.py` tells whether the node
-runs or pauses, why, and until when.
+`settings.py` defines the limits and their text form, and `decision.py` decides from them whether
+the node runs or pauses. `amounts.py`, `times.py` and `traffic.py` parse what people type.
 """

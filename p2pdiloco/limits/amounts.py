@@ -1,7 +1,7 @@
 """Parses and formats sizes and rates as people type them.
 
-Formatted texts read back to the same number. k, M, G and T are powers of 1000; Ki, Mi, Gi and Ti
-are powers of 1024.
+A formatted text parses back to the same number. k, M, G and T are powers of 1000, while Ki, Mi, Gi
+and Ti are powers of 1024.
 """
 
 import re
@@ -19,7 +19,7 @@ _BINARY = {"Ti": 1 << 40, "Gi": 1 << 30, "Mi": 1 << 20}
 
 
 def read_number(digits: str) -> Decimal:
-    """Reads a match of `NUMBER`, with a decimal point or comma."""
+    """Parses a match of `NUMBER`, which may have a decimal point or a decimal comma."""
     if re.fullmatch(r"[1-9][0-9]{0,2},[0-9]{3}", digits):
         raise UserError(
             f"{digits} can mean {digits.replace(',', '')} or {digits.replace(',', '.')}; "
@@ -29,7 +29,7 @@ def read_number(digits: str) -> Decimal:
 
 
 def read_share(text: str) -> Decimal | None:
-    """The share of 1 that a percentage names; None for any other text."""
+    """Parses a percentage as a fraction of 1. Returns None if the text is not a percentage."""
     if not (found := re.fullmatch(rf"({NUMBER}) ?%", text)):
         return None
     if not 0 < (percent := read_number(found[1])) <= 100:
@@ -48,8 +48,10 @@ def read_bytes(text: str) -> int:
 
 
 def read_bits_per_s(text: str) -> int:
-    """Parses a rate. Mbit, Mbps and Mb are bits; MB and MBps are bytes. Other spellings could be
-    either."""
+    """Parses a rate into bits per second.
+
+    Mbit, Mbps and Mb are bits, while MB and MBps are bytes. Ambiguous spellings raise UserError.
+    """
     found = _AMOUNT.fullmatch(_PER_SECOND.sub("", text))
     unknown = UserError(f"expected a rate such as 5mbit or 600kB/s, got {text!r}")
     if not found:
@@ -66,6 +68,7 @@ def read_bits_per_s(text: str) -> int:
 
 
 def bytes_text(num_bytes: int) -> str:
+    """Formats a size exactly, in decimal or binary units, whichever is shorter."""
     texts = (_in_units(num_bytes, _DECIMAL), *_whole_units(num_bytes, _BINARY))
     return f"{min(texts, key=len)}B"
 
@@ -75,6 +78,7 @@ def rate_text(bits_per_s: int) -> str:
 
 
 def _scaled(found: re.Match[str], factor: int = 1) -> int:
+    """Returns the amount in a match of `_AMOUNT`, multiplied by its prefix and by `factor`."""
     prefix = found[2].lower()
     base = 1024 if prefix[1:] == "i" else 1000
     amount = read_number(found[1]) * factor * base ** (" kmgt".index(prefix[:1] or " "))

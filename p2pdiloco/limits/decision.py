@@ -14,29 +14,33 @@ Cause = Literal["asked", "memory", "traffic", "hours", "battery"]
 """The causes of a pause, in order of precedence."""
 
 UNPLUGGED_S = 5.0
+"""The machine counts as on battery once it has been unplugged for this long."""
 PLUGGED_S = 30.0
-"""The time that a change of power source must last to count. A start costs more than a stop."""
+"""The machine counts as plugged in only after this long, as starting costs more than stopping."""
 NEED_STEP_BYTES = 100_000_000
+"""The memory that a run needs is shown rounded up to a multiple of this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PauseState:
-    """A manual pause and overrides of the limits, until they are taken back or expire."""
+    """The user's manual pause and overrides of the limits, which last until undone or expired."""
 
     is_paused: bool = False
     paused_until: float | None = None
     early_for: float | None = None
-    """The start of the allowed hours that the user did not want to wait for."""
+    """The start of the allowed hours, if the user has resumed the node without waiting for it."""
     ignores_battery: bool = False
     """Whether the node may run on battery, until the machine is next plugged in."""
     needed_bytes: int = 0
-    """The memory that the node has found it needs, when it had less."""
+    """The memory that the node found it needs, when its limit was too low."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
+    """The facts on which a pause depends, besides the user's settings."""
+
     now: float
-    """Unix seconds."""
+    """The time in seconds since 1970."""
     zone: tzinfo | None = None
     """The time zone; None is the machine's own."""
     is_on_battery: bool = False
@@ -47,14 +51,17 @@ class Situation:
         return datetime.fromtimestamp(self.now, self.zone).date()
 
     def words(self, instant: float) -> str:
+        """Formats an instant for the user, such as "07:00 tomorrow"."""
         return instant_text(instant, self.now, self.zone)
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
+    """Why a node is paused, with a sentence that tells the user."""
+
     cause: Cause
     until: float | None
-    """When this cause ends, if that is known. Another may hold then."""
+    """When this cause ends, if that is known. Another cause may apply then."""
     sentence: str
 
 
@@ -66,7 +73,7 @@ class Power:
     differs_since: float | None = None
 
     def after(self, is_on_battery: bool, now: float) -> "Power":
-        """Takes a reading; `now` is monotonic."""
+        """Returns the state after a new reading of the power source. `now` is monotonic."""
         since = now if self.differs_since is None else self.differs_since
         has_lasted = now - since >= (UNPLUGGED_S if is_on_battery else PLUGGED_S)
         if is_on_battery == self.is_on_battery or has_lasted:
@@ -86,13 +93,15 @@ def decide(limits: Limits, state: PauseState, situation: Situation) -> Pause | N
 
 
 def paused(state: PauseState, until: float | None) -> PauseState:
-    """Returns the state after `pause`, which also drops the overrides of `resumed`."""
+    """Returns the state after the command `pause`, which also drops the overrides of `resume`."""
     return PauseState(is_paused=True, paused_until=until, needed_bytes=state.needed_bytes)
 
 
 def resumed(limits: Limits, state: PauseState, situation: Situation) -> PauseState:
-    """Returns the state after `resume`, which ends the pause that is shown. Raises UserError for
-    used-up traffic, as more may cost money."""
+    """Returns the state after the command `resume`, which ends the pause that is being shown.
+
+    Raises UserError if the traffic limit is used up, because more traffic may cost money.
+    """
     match decide(limits, state, situation):
         case Pause(cause="asked"):
             return replace(state, is_paused=False, paused_until=None)
@@ -110,7 +119,7 @@ def resumed(limits: Limits, state: PauseState, situation: Situation) -> PauseSta
 
 
 def lapsed(state: PauseState, situation: Situation) -> PauseState:
-    """Forgets what has run out, so that a clock that is set back does not revive it."""
+    """Returns the state without what has expired, which a clock set back could revive."""
     if state.paused_until is not None and situation.now >= state.paused_until:
         state = replace(state, is_paused=False, paused_until=None)
     if state.early_for is not None and situation.now >= state.early_for:

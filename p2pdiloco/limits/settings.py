@@ -1,6 +1,7 @@
 """A node's limits, and their text form.
 
-Commands, requests and its file all give them as texts under `NAMES`.
+Commands, HTTP requests and the node's file of limits all give each limit as a text, under one of
+the `NAMES`.
 """
 
 from collections.abc import Mapping
@@ -17,9 +18,12 @@ NAMES = ("upload", "memory", "threads", "hours", "traffic", "writes", "on_batter
 
 UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
-"""The smallest size; less is taken for a wrong unit."""
+"""The smallest size. A smaller one is assumed to have the wrong unit."""
 WRITE_BYTES_PER_DAY_MIN = 5_000_000_000
-"""Logs and counters are written whatever the limit, and take about a twentieth of this."""
+"""The lowest limit on writes.
+
+Logs and counters, which ignore it, take about a twentieth of this.
+"""
 THREADS_MAX = 4096
 TEXT_CHARS_MAX = 200
 
@@ -40,7 +44,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """A node's limits; None is no limit."""
+    """A node's limits. None means no limit."""
 
     upload_bits_per_s: int | None = None
     memory_bytes: int | None = None
@@ -48,11 +52,11 @@ class Limits:
     hours: Hours | None = None
     traffic: Allowance | None = None
     write_bytes_per_day: int | None = None
-    """None is the default write budget."""
+    """The limit on disk writes. Here None means the default budget."""
     runs_on_battery: bool = True
 
     def texts(self) -> dict[str, str | None]:
-        """The inverse of `changed`."""
+        """Returns each limit as a text that `changed` reads back."""
         writes = self.write_bytes_per_day
         return {
             "upload": rate_text(self.upload_bits_per_s) if self.upload_bits_per_s else None,
@@ -65,8 +69,10 @@ class Limits:
         }
 
     def changed(self, texts: Mapping[str, object], machine: Machine | None = None) -> "Limits":
-        """Returns the limits with `texts` applied. None or "none" lifts a limit. A UserError starts
-        with the name of the wrong one."""
+        """Returns the limits with `texts` applied, where None or "none" lifts a limit.
+
+        Raises UserError for an invalid text. The message begins with the name of the limit.
+        """
         limits = self
         for name, value in texts.items():
             if name not in NAMES:
@@ -79,7 +85,7 @@ class Limits:
 
 
 def spare_threads(num_cores: int) -> int:
-    """Returns the threads to use, leaving user and daemon a quarter of the cores, at least one."""
+    """Returns the threads to train with, leaving a quarter of the cores and at least one free."""
     return max(1, num_cores - max(1, num_cores // 4))
 
 
@@ -91,6 +97,7 @@ def _text_of(value: object) -> str:
 
 
 def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -> Limits:
+    """Returns the limits with one of them set from its text."""
     lifts = text.lower() in _NO_LIMIT
     if text == "0" and name in ("upload", "memory", "traffic"):  # elsewhere often "no limit"
         raise UserError("0 can mean no limit or nothing at all; write none, or pause the node")
@@ -134,7 +141,7 @@ def _read_traffic(text: str) -> Allowance:
 
 
 def _read_writes(text: str) -> int | None:
-    """Refuses "unlimited", since a node without this limit keeps to the default budget."""
+    """Parses the limit on writes. "unlimited" is refused, since the default budget would apply."""
     if text.lower() == "none":
         return None
     with suppress(UserError):

@@ -1,6 +1,7 @@
-"""Times of day, daily hours and lengths of a pause, as people type them.
+"""Parses times of day, daily hours and the length of a pause, as people type them.
 
-An instant is in unix seconds. A `zone` of None is the machine's own, as in `datetime`.
+An *instant* is a time in seconds since 1970. A `zone` of None is the machine's own, as in
+`datetime`.
 """
 
 import re
@@ -13,7 +14,7 @@ from p2pdiloco.limits.amounts import NUMBER, read_number
 
 DAY_MINUTES = 24 * 60
 PAUSE_DAYS_MAX = 366
-"""A longer pause is a slip of the finger, or one without an end."""
+"""The longest pause with an end. A longer one is a typing error, or is meant to have no end."""
 
 _CLOCK = re.compile(r"([0-9]{1,2})(?:[:.]([0-9]{2}))? ?(?:([ap])\.?m\.?)?")
 _NAMED = {"midnight": 0, "noon": 12 * 60}
@@ -29,31 +30,38 @@ _UNIT_S = {
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """The times of each day at which a node may run, by the clock on the wall."""
+    """The times of each day at which a node may run, in local time."""
 
     spans: tuple[tuple[int, int], ...]
-    """Start and end in minutes after midnight. They differ, and the end is excluded."""
+    """The start and end of each span, in minutes after midnight.
+
+    The end is excluded, and differs.
+    """
 
     def __str__(self) -> str:
         return ",".join(f"{_clock_text(start)}-{_clock_text(end)}" for start, end in self.spans)
 
     def include(self, now: float, zone: tzinfo | None) -> bool:
+        """Returns whether the instant `now` is within these hours."""
         local = datetime.fromtimestamp(now, zone)
         minute = 60 * local.hour + local.minute
         return any((minute - a) % DAY_MINUTES < (b - a) % DAY_MINUTES for a, b in self.spans)
 
     def next_start(self, now: float, zone: tzinfo | None) -> float:
-        """Returns the next start. It tries each minute, since summer time skips and repeats times
-        of day."""
+        """Returns the next instant at which these hours apply.
+
+        It tries each minute, because daylight saving time skips and repeats times of day.
+        """
         return next(t for t in count(now // 60 * 60 + 60, 60) if self.include(t, zone))
 
 
 def read_hours(text: str) -> Hours:
+    """Parses daily hours such as "22:00-07:00", or several separated by commas."""
     return Hours(tuple(_read_span(part.strip()) for part in text.lower().split(",")))
 
 
 def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
-    """Reads a length such as "1h30m", or a time such as "until 6pm", which means the next one."""
+    """Returns when a pause ends, given a length such as "1h30m" or a time such as "until 6pm"."""
     words = " ".join(text.lower().split())
     rest = re.sub(r"^(?:until|till|for) ", "", words)
     if words.startswith(("until ", "till ")):
@@ -88,7 +96,7 @@ def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
 
 
 def _refuse_time_or_length(text: str) -> None:
-    """Refuses 18h and 18h30, which are times of day in French and German."""
+    """Raises UserError for "18h" or "18h30", which in French and German are times of day."""
     if (found := re.fullmatch(r"([01]?[0-9]|2[0-4]) ?h ?([0-5][0-9])?", text)) is not None:
         raise UserError(
             f"until {text} can mean a time or a length; write until "
@@ -97,6 +105,7 @@ def _refuse_time_or_length(text: str) -> None:
 
 
 def _read_span(text: str) -> tuple[int, int]:
+    """Parses one span of hours. Raises UserError if it could mean either morning or evening."""
     ends = re.split(r" ?[-\u2013\u2014] ?| to | until ", text.removeprefix("from "))
     start, end = map(_read_clock, ends) if len(ends) == 2 else (None, None)
     if start is None or end is None:
@@ -114,7 +123,7 @@ def _read_span(text: str) -> tuple[int, int]:
 
 
 def _read_clock(text: str) -> int | None:
-    """Minutes after midnight; None if the text does not look like a time of day."""
+    """Returns the minutes after midnight, or None if the text does not look like a time of day."""
     if not (found := _CLOCK.fullmatch(text)):
         return _NAMED.get(text)
     hour, minute, half = int(found[1]), int(found[2] or 0), found[3]
@@ -126,6 +135,7 @@ def _read_clock(text: str) -> int | None:
 
 
 def _read_length_s(text: str) -> float | None:
+    """Returns the seconds in a text such as "1h30m", or None if it is not a length of time."""
     text = re.sub(r"(?<=[0-9]h)[0-5][0-9]$", r"\g<0>m", text)  # 1h30
     parts = _LENGTH.findall(text)
     if not parts or _LENGTH.sub("", text) or any(unit not in _UNIT_S for _, unit in parts):
@@ -134,8 +144,10 @@ def _read_length_s(text: str) -> float | None:
 
 
 def _next_time(minute: int, now: float, zone: tzinfo | None) -> float:
-    """Returns the next instant at this time of day. One that summer time skips comes an hour later;
-    one that it repeats comes twice."""
+    """Returns the next instant at this time of day.
+
+    A time that daylight saving time skips comes an hour later, and one that it repeats comes twice.
+    """
     today, instants = datetime.fromtimestamp(now, zone).date(), []
     for days in range(3):
         local = datetime.combine(today + timedelta(days), time(*divmod(minute, 60)), zone)

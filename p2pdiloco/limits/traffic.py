@@ -11,10 +11,10 @@ from p2pdiloco.limits.amounts import bytes_text, read_bytes
 
 Period = Literal["day", "week", "month"]
 Usage = Mapping[date, int]
-"""Bytes sent and received on each local day, the day that was counted last at the end."""
+"""The bytes sent and received on each local day. The day that was counted last comes last."""
 
 DAYS_KEPT = 62
-"""A month, and as many days again for a clock that was wrong."""
+"""The days of usage that are kept: a month, and as many again in case the clock was wrong."""
 
 _ALLOWANCE = re.compile(r"(.+?)(?: ?/ ?| per | a | each | )([a-z]+)")
 _PERIODS: dict[str, Period] = {
@@ -26,6 +26,8 @@ _PERIODS: dict[str, Period] = {
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
+    """The most traffic that a node may cause in each day, week or month."""
+
     num_bytes: int
     period: Period
 
@@ -34,6 +36,7 @@ class Allowance:
 
 
 def read_allowance(text: str) -> Allowance:
+    """Parses a quota such as "20GB/day"."""
     found = _ALLOWANCE.fullmatch(text.lower())
     if not found or found[2] not in _PERIODS:
         raise UserError(f"expected a size per day, week or month, such as 20GB/day, got {text!r}")
@@ -52,10 +55,12 @@ def period_around(day: date, period: Period) -> tuple[date, date]:
 
 
 def used_bytes(usage: Usage, today: date, period: Period) -> int:
+    """Returns the traffic so far in the period that contains `today`."""
     first, after = period_around(today, period)
     return sum(num_bytes for day, num_bytes in usage.items() if first <= day < after)
 
 
 def with_traffic(usage: Usage, today: date, num_bytes: int) -> Usage:
+    """Returns the usage with `num_bytes` added for today, and without the oldest days."""
     others = [(day, used) for day, used in usage.items() if day != today]
     return dict([*others, (today, usage.get(today, 0) + num_bytes)][-DAYS_KEPT:])

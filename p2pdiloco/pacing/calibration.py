@@ -1,11 +1,16 @@
 """Learns how much a sync delays the requests that this machine serves.
 
-From served answers (latency, load when the request came, whether a transfer or merge was in flight)
-the model gives, for a load, the latency that an answer will not exceed, with a sync and without
-one, and how many answers a sync would make late. The bound is the quantile of the newest answers of
-like load at a level that follows its own errors: adaptive conformal inference (Gibbs and Candes,
-2021), level <- level + rate * (wanted misses - was missed), so that the share of misses comes right
-in the long run whatever the latencies do. That share is kept, for the page.
+Each answered request gives a sample: its latency, the load when it arrived, and whether a sync was
+under way. For a given load, the model predicts a bound on the latency with and without a sync, and
+the share of answers that a sync would make late.
+
+The bound is a quantile of the newest samples with a similar load. The level of that quantile
+follows the bound's own errors, by adaptive conformal inference (Gibbs and Candes, 2021):
+
+    level <- level + rate * (wanted share of misses - was missed)
+
+In the long run, the share of misses is then right however the latencies behave. The status page
+shows that share.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -17,23 +22,32 @@ from operator import mul
 MISSES_WANTED = 0.05
 """The bound should hold for 95 % of the answers."""
 ADAPTATION_RATE = 0.01
-"""The step of the level, which some hundred answers move by its own size, and a burst does not."""
+"""The step of the quantile's level.
+
+About a hundred answers move it noticeably, but no burst does.
+"""
 ANSWERS_KEPT = 256
 """This many samples are kept per load level, with and without a sync; 13 lie above the bound."""
 ANSWERS_MIN = 20
-"""The fewest samples of a level, below which it borrows from its neighbours."""
+"""A load level with fewer samples than this borrows those of its neighbours."""
 LEVELS = 16
+"""The number of load levels into which the samples are sorted."""
 LEVELS_PER_DOUBLING = 2
 """The levels per doubling of load + 1. They end at 0.4, 1, 1.8, 3, ...; the last starts at 180."""
 EXTRA_GUESSED = 0.1
 GUESS_ANSWERS = 100
-"""The prior is that a sync makes a tenth of the answers late, with the weight of this many samples
-(about ten syncs). Under it, the best moment is the one with the fewest requests."""
+"""The prior, that a sync makes `EXTRA_GUESSED` of the answers late, counts as this many samples.
+
+That is about ten syncs. Under the prior, the best moment is the one with the fewest requests.
+"""
 EXTRA_MIN = 0.01
-"""No sync counts as free, so the quietest of several safe moments wins."""
+"""The least share of answers that a sync makes late, so that the quietest safe moment wins."""
 OUTCOMES_KEPT = 500
 CHANGE_ANSWERS = 100
-"""The newest answers without a sync: about half should be above the median of their level."""
+"""A change of the machine is detected in this many of the newest answers without a sync.
+
+About half of them should be above the median of their load level.
+"""
 CHANGE_SHARE = 0.85
 """If more than this share is on one side, the machine has changed and the model is reset."""
 _ALL_LEVELS = frozenset(range(LEVELS))
@@ -54,16 +68,19 @@ class LatencySample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forecast:
-    """The effect of a sync that would start now. 5 % of answers exceed `bound_s` during it, and
-    `quiet_bound_s` without it; both are infinite if unknown. `quiet_late` is the share that is late
-    anyway, `extra_late` the share that the sync adds, and `rate` the answers per second."""
+    """The predicted effect of a sync that would start now."""
 
     target_s: float
     bound_s: float
+    """The latency that 5 % of the answers exceed during the sync, or infinity if unknown."""
     quiet_bound_s: float
+    """The latency that 5 % of the answers exceed without a sync, or infinity if unknown."""
     quiet_late: float
+    """The share of the answers that is late even without a sync."""
     extra_late: float
+    """The further share that the sync makes late."""
     rate: float
+    """The answers per second."""
 
     @property
     def cost(self) -> float:
@@ -73,7 +90,7 @@ class Forecast:
 
 @dataclass
 class Coverage:
-    """The share of answers for which a bound held, and the level that follows from it."""
+    """Tracks how often a bound has held, and adapts the level of its quantile."""
 
     level: float = MISSES_WANTED
     outcomes: deque[bool] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
@@ -89,7 +106,7 @@ class Coverage:
 
 
 class _Cell:
-    """The newest latencies of a level, in order of size as well."""
+    """The newest latencies at one load level, both in order of arrival and sorted."""
 
     def __init__(self) -> None:
         self._newest: deque[float] = deque()
@@ -105,11 +122,11 @@ class _Cell:
         insort(self.ordered, latency_s)
 
     def late(self, target_s: float) -> float:
-        """Returns the share of answers beyond the target; there must be some."""
+        """Returns the share of the answers that exceed the target. The cell must not be empty."""
         return 1.0 - bisect_right(self.ordered, target_s) / len(self.ordered)
 
     def side_of_median(self, latency_s: float) -> float:
-        """Returns 1 above and 0 below. Ties count for both sides: a coarse clock makes many."""
+        """Returns 1 above the median, 0 below it, and 0.5 for a tie, which coarse clocks cause."""
         median_s = self.ordered[len(self.ordered) // 2]
         return 0.5 if latency_s == median_s else float(latency_s > median_s)
 
@@ -128,10 +145,10 @@ class LatencyModel:
             (level, syncing): _Cell() for level in range(LEVELS) for syncing in (False, True)
         }
         self._newest: deque[tuple[LatencySample, float]] = deque(maxlen=CHANGE_ANSWERS)
-        """Answers without a sync, and on which side of the median of its level each was."""
+        """The newest answers without a sync, each with its side of its level's median."""
 
     def add(self, answer: LatencySample) -> None:
-        """First judges the bound by the answer, then learns from it."""
+        """Checks whether the current bound held for this answer, and then learns from it."""
         self.num_answers += 1
         bound_s = self.bound_s(answer.load, answer.syncing)
         if bound_s is not None:
@@ -156,7 +173,7 @@ class LatencyModel:
         return latencies[min(max(rank, 1), len(latencies)) - 1]
 
     def late(self, load: float, syncing: bool, target_s: float) -> float | None:
-        """Returns the share of answers beyond the target; None before the first."""
+        """Returns the share of the answers that exceed the target, or None without any samples."""
         latencies = self._near(load, syncing)
         if not latencies:
             return None
@@ -183,8 +200,11 @@ class LatencyModel:
         return self.extra_late_by_level(target_s)[level_of(load)]
 
     def extra_late_by_level(self, target_s: float) -> list[float]:
-        """Returns `extra_late` for each level. Samples are few, so each estimate is shrunk towards
-        the overall one, and that towards the prior."""
+        """Returns `extra_late` for each load level.
+
+        Samples are few, so each level's estimate is shrunk towards the overall estimate, which in
+        turn is shrunk towards the prior.
+        """
         nums, extras = [], []
         for level in range(LEVELS):
             quiet, syncing = self._cells[level, False], self._cells[level, True]
@@ -197,7 +217,7 @@ class LatencyModel:
         ]
 
     def _near(self, load: float, syncing: bool) -> list[float]:
-        """Returns the sorted latencies at this load, with the nearest levels' if too few."""
+        """Returns the sorted latencies at this load, adding those of nearby levels if too few."""
         level, found = level_of(load), list[float]()
         for distance in range(LEVELS):
             for near in sorted({level - distance, level + distance} & _ALL_LEVELS):
@@ -213,7 +233,7 @@ class LatencyModel:
         return above > CHANGE_SHARE or above < 1 - CHANGE_SHARE
 
     def _relearn(self) -> None:
-        """Begins again with the newest answers alone."""
+        """Resets the model, and keeps only the newest answers."""
         newest = [answer for answer, _ in self._newest]
         self._forget()
         self.relearned += 1
@@ -227,4 +247,5 @@ def _drawn(total: float, num: int, towards: float) -> float:
 
 
 def level_of(load: float) -> int:
+    """Returns the load level into which a load falls."""
     return min(LEVELS - 1, int(LEVELS_PER_DOUBLING * log2(1.0 + max(0.0, load))))

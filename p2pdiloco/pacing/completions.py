@@ -1,8 +1,8 @@
-"""Turns the node's own completions into latencies, a load and a target.
+"""Measures the latency and load of the completions that this node serves itself, for the pacer.
 
 Answers differ in length, so their latency is in seconds per token: the time from the request to its
-last token, over the number of tokens. This is the normalized latency of Orca (Yu et al., 2022),
-except that the prompt counts a little, too.
+last token, divided by the number of tokens. This is the normalized latency of Orca (Yu et al.,
+2022), except that the prompt's tokens count a little too.
 """
 
 from collections import deque
@@ -18,27 +18,30 @@ PROMPT_TOKEN_WEIGHT = 1 / 16
 TARGET_FACTOR = 2.0
 """By default, an answer is late if it is this much slower than the median undisturbed one."""
 LOAD_OVER_S = 3.0
+"""The load is the request rate over this long."""
 IDLE_S = 600.0
 """After this long without work, the node no longer counts as serving."""
 REQUESTS_MAX = 1024
-"""The most requests followed. Cancelled ones never finish, and new ones push them out."""
+"""The most requests tracked. Cancelled ones never finish, and new ones push them out."""
 
 
 @dataclass(slots=True)
 class _Request:
+    """A request that is being answered: its arrival, the load then, and its tokens so far."""
+
     asked_at: float
     load: float
     num_tokens: int = 0
 
 
 class CompletionLog:
-    """Follows requests by their numbers until the pacer is told of them."""
+    """Tracks requests by their numbers, until `since_last` hands their latencies to the pacer."""
 
     def __init__(self) -> None:
         self._open: dict[int, _Request] = {}
         self._arrivals: deque[float] = deque(maxlen=REQUESTS_MAX)
         self._finished: deque[tuple[_Request, float, float]] = deque(maxlen=REQUESTS_MAX)
-        """(request, when it finished, seconds per token)"""
+        """Each finished request, with the time when it finished and its seconds per token."""
         self._undisturbed_s: deque[float] = deque(maxlen=ANSWERS_KEPT)
         self._num_asked = 0
         self._worked_at = 0.0
@@ -68,8 +71,11 @@ class CompletionLog:
         met_sync: Callable[[float, float], bool],
         target_s: float | None = None,
     ) -> Served | None:
-        """Returns the answers of the last `spent_s`; None when idle, or before the first
-        undisturbed answer. `met_sync` tells whether a sync overlapped an interval."""
+        """Returns the answers that have finished since the last call, `spent_s` seconds ago.
+
+        Returns None if the node is idle, or has not yet given any answer without a sync. `met_sync`
+        tells whether a sync overlapped an interval of time.
+        """
         answers = tuple(
             LatencySample(token_s, request.load, met_sync(request.asked_at, at))
             for request, at, token_s in self._finished

@@ -1,9 +1,11 @@
-"""Predicts the late answers that a sync would cause now, and if it waited.
+"""Predicts how many answers a sync would make late if it began now, and if it waited.
 
-A sync meets the requests of the coming seconds, not those of the last. WA-DiLoCo reads them from a
-known schedule of bursts. We regress them on the recent load, from this machine's own history.
-The value of waiting is that of optimal stopping, by least squares (Longstaff and Schwartz, 2001):
-going backwards from the end of the window, a sync begins wherever its predicted cost is at most the
+A sync disturbs the requests of the coming seconds, not those of the past ones. WA-DiLoCo takes them
+from a known schedule of bursts. We predict them by a regression on the recent load, fitted to this
+machine's own history.
+
+The value of waiting is found by least-squares optimal stopping (Longstaff and Schwartz, 2001).
+Going backwards from the end of the window, a sync begins wherever its predicted cost is at most the
 predicted cost of waiting longer.
 """
 
@@ -18,10 +20,11 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 SECONDS_KEPT = 900
+"""The length of the history to which the forecast is fitted."""
 MEMORIES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """Time constants of the moving averages of the rate. Their differences show trends and rhythms."""
 WAITS_S = (0, 1, 2, 3, 4, 6, 8, 11, 15, 20, 28, 40, 60, 90)
-"""The waits that are valued. Any other counts like the next shorter one."""
+"""The waits whose cost is predicted. Any other wait counts as the next shorter one."""
 REFIT_S = 30
 """The interval between fits, each of which takes some tens of milliseconds."""
 RIDGE = 1.0
@@ -30,10 +33,11 @@ _JITTER = 1e-8
 """Keeps the regression solvable under a constant load."""
 SYNCS_KEPT = 8
 SYNC_GUESSED_S = 3
+"""The assumed duration of a sync, until one has been observed."""
 GAP_S = 2
 """A sync may pause this long, such as between its upload and its download."""
 EVEN_ANSWERS = 10
-"""The prior is that a sync disturbs evenly, with the weight of this many answers a second."""
+"""The prior is that a sync disturbs all its seconds equally, weighted as this many answers each."""
 
 
 class Prospect(NamedTuple):
@@ -45,7 +49,7 @@ class Prospect(NamedTuple):
 
 @dataclass
 class SyncLength:
-    """The usual duration of a sync, from whether one was in flight in each second."""
+    """Estimates the usual duration of a sync, from whether one was under way in each second."""
 
     _lengths_s: deque[int] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     _current_s: int = 0
@@ -72,13 +76,16 @@ class SyncLength:
 
 
 class SyncProfile:
-    """The share of late answers in each second of a sync. Waiting for peers costs nothing, for
-    example, while installing the merged weights stops every answer."""
+    """The share of late answers in each second of a sync.
+
+    That share varies. Waiting for peers costs nothing, for example, while installing the merged
+    weights stops every answer.
+    """
 
     def __init__(self) -> None:
         self.length = SyncLength()
         self._seconds: deque[tuple[int, int, int]] = deque(maxlen=SECONDS_KEPT)
-        """(second of its sync, answers, late answers)"""
+        """For each second with a sync: its place in the sync, its answers, and its late answers."""
 
     def add(self, syncing: bool, num_answers: int, num_late: int) -> None:
         self.length.add(syncing)
@@ -101,6 +108,8 @@ class SyncProfile:
 
 
 class _Second(NamedTuple):
+    """The load in one second, and the features from which the regression predicts."""
+
     level: int
     rate: float
     active: float
@@ -108,15 +117,17 @@ class _Second(NamedTuple):
 
 
 class LoadForecast:
-    """Forecasts a sync's cost from the load of each second. It keeps loads and not costs, since
-    what a sync costs at a given load is still being learnt."""
+    """Forecasts the cost of a sync from the load in each past second.
+
+    It keeps loads and not costs, because the cost of a sync at a given load is still being learnt.
+    """
 
     def __init__(self) -> None:
         self._seconds: deque[_Second] = deque(maxlen=SECONDS_KEPT)
         self._averages: list[float] = []
         self._sync = SyncProfile()
         self._weights: list[list[float]] = []
-        """For each of the first `WAITS_S`, the coefficients of the cost of waiting up to then."""
+        """For each of the first `WAITS_S`, the coefficients that predict the cost of that wait."""
         self._unfitted_s = 0
 
     def add(
@@ -128,7 +139,7 @@ class LoadForecast:
         num_answers: int = 0,
         num_late: int = 0,
     ) -> None:
-        """Records a second, in which `rate` requests came and `num_answers` ended."""
+        """Records one second, in which `rate` requests arrived and `num_answers` were answered."""
         before = self._averages or [rate] * len(MEMORIES_S)
         self._averages = [
             rate + exp(-1 / memory_s) * (average - rate)
@@ -170,7 +181,7 @@ class LoadForecast:
         return Prospect(now, later)
 
     def _costs(self, extra_late: Sequence[float]) -> list[float]:
-        """Returns, in hindsight, the late answers of a sync that began at each second."""
+        """Returns the answers that a sync would have made late, for each past starting second."""
         weights = self._sync.weights()
         arrived = [extra_late[s.level] * s.rate for s in self._seconds]
         return [
@@ -183,7 +194,7 @@ class LoadForecast:
 
 
 class _Regression:
-    """Ridge regression of several targets on the same rows. The protocol core has no numpy."""
+    """Ridge regression of several targets on the same rows, since the core may not use numpy."""
 
     def __init__(self, rows: Sequence[Sequence[float]]) -> None:
         self._columns = list(zip(*rows, strict=True))

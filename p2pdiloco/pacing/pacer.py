@@ -1,7 +1,8 @@
-"""Decides from load, latency model and policy whether a sync is safe now.
+"""Decides whether a sync would disturb this machine now, from its load and the run's policy.
 
-The daemon calls `measured` once a second, and the core asks for a decision per fragment. A node
-that decides to wait asks the others for time; `schedule.is_put_off` says whether it gets any.
+The daemon reports the load once a second, and the core asks for a decision on each fragment. A node
+that wants to wait *asks for time* in its heartbeats. `schedule.is_put_off` decides whether it gets
+any.
 """
 
 import random
@@ -29,8 +30,11 @@ from p2pdiloco.pacing.policies import (
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """The requests that a local server answered in the last second, with its current `load`, its
-    `rate` of answers per second and its latency target."""
+    """The requests that a local server has answered in the last second.
+
+    `target_s` is the server's latency target, `load` its current load, and `rate` its answers per
+    second.
+    """
 
     target_s: float
     load: float
@@ -69,12 +73,14 @@ def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> P
 
 
 class Pacer:
+    """Feeds the machine's measurements to the latency model, and asks the policy for decisions."""
+
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
         self.model = LatencyModel()
         self._per_token = False
         self._other_model = LatencyModel()
-        """The model of the unit that is not in use: seconds per token, or per answer."""
+        """The model for the other unit of latency, which is either per token or per answer."""
         self.pressure = Pressure()
         self.served: Served | None = None
         self.decisions: dict[int, Decision] = {}
@@ -88,6 +94,7 @@ class Pacer:
         return self.model.forecast(served.load, served.rate, served.target_s)
 
     def measured(self, pressure: Pressure, served: Served | None) -> None:
+        """Takes the measurements of the last second."""
         self.pressure, self.served = pressure, served
         if served is None:
             return
@@ -110,18 +117,22 @@ class Pacer:
                 load_forecast.fit(self.model.extra_late_by_level(served.target_s))
 
     def decide(self, moment: Moment) -> Decision:
+        """Returns the policy's decision, and keeps it in `decisions`."""
         decision = self.decisions[moment.fragment] = decide(self.policy, moment)
         return decision
 
     def asks_for_time(self, moment: Moment) -> bool:
-        """Decides, and returns whether a round should wait. A learner asks before its own window
-        opens, too, since faster ones may make the round due."""
+        """Returns whether this node wants the fragment's round to wait.
+
+        A learner asks even before its own window opens, since faster ones may make the round due.
+        """
         decision = self.decide(moment)
         if moment.steps < moment.opens:
             decision = decide(self.policy, replace(moment, steps=moment.opens))
         return not decision.sync
 
     def _change_source(self) -> None:
+        """Switches between latencies per token and per answer, which cannot share a model."""
         self._per_token = not self._per_token
         self.model, self._other_model = self._other_model, self.model
         if isinstance(self.policy, Calibrated):

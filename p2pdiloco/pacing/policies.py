@@ -1,10 +1,12 @@
 """Policies that choose the moment of a sync within its window.
 
-A policy looks at one moment and says "sync" or "wait", with its reason; `decide` keeps every one of
-them within the window. Fixed steps, tokens, load, pressure gate and workload-aware are those of
-WA-DiLoCo (Maincode, 2026), which chooses when an outer sync may disturb serving on
-shared machines. `Calibrated` is ours: it compares what a sync would cost now, as measured on this
-machine, with what may be expected of waiting. `RandomMoment` is what any of them must beat.
+A policy looks at one moment and answers "sync" or "wait", with a reason. `decide` keeps every
+policy within the window.
+
+`Fixed`, `Tokens`, `Load`, `PressureGate` and `WorkloadAware` are the policies of WA-DiLoCo
+(Maincode, 2026), which chooses when an outer sync may disturb serving on shared machines.
+`Calibrated` is ours. It compares what a sync would cost now, as measured on this machine, with the
+expected cost after waiting. `RandomMoment` is the baseline that the others must beat.
 """
 
 import operator
@@ -20,9 +22,11 @@ from p2pdiloco.pacing.calibration import Forecast
 from p2pdiloco.pacing.forecast import LoadForecast
 
 LOSS_FALL_FULL = 0.05
-"""Nats by which the loss fell since the last sync, at which progress counts in full."""
+"""A fall in loss of this many nats since the last sync counts as full progress."""
 TOKENS_FULL = 1_000_000
+"""This many tokens since the last sync count as full progress."""
 STALENESS_FULL_S = 1800.0
+"""This much time since the last sync counts as full staleness."""
 COSTS_KEPT = 600
 """The costs kept, one per second: ten minutes cover some cycles of the machine's other work."""
 GAIN_MIN = 0.01
@@ -52,11 +56,13 @@ class Pressure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moment:
-    """The inputs of a policy.
+    """The inputs of a policy, for one fragment.
 
-    `steps` and `tokens` since the learner received `version` - 1 of the fragment, `staleness_s`
-    seconds ago; `loss_fall` nats since then. A sync comes from `opens` steps on and by `closes`.
-    `forecast` is None while nothing that shares the machine has been measured.
+    The learner received the version before `version` `staleness_s` seconds ago. Since then it has
+    trained `steps` steps with `tokens` tokens, and its loss has fallen by `loss_fall` nats.
+
+    The sync must come between the steps `opens` and `closes`. `forecast` is None until a server on
+    this machine has been measured.
     """
 
     fragment: int
@@ -78,7 +84,7 @@ class Moment:
 
 
 class Decision(NamedTuple):
-    """A policy's answer. `wait_steps` is the most steps until a sync; 0 for one now."""
+    """A policy's answer. `wait_steps` is the most steps until the sync, and 0 for a sync now."""
 
     sync: bool
     reason: str
@@ -86,6 +92,8 @@ class Decision(NamedTuple):
 
 
 class Policy(Protocol):
+    """Chooses the moment of a sync."""
+
     def judge(self, moment: Moment) -> tuple[bool, str]:
         """Returns whether to sync at a moment inside the window, and why."""
         ...
@@ -124,7 +132,7 @@ class Tokens:
 
 
 _LOAD_WEIGHTS = Pressure(link=0.5, serving=0.75, checkpoint=0.25, owner=0.75)
-"""WA-DiLoCo's for network, inference and checkpoint; other programs weigh like serving."""
+"""WA-DiLoCo's weights for network, inference and checkpoint. Other programs weigh like serving."""
 
 
 def _weighted(pressure: Pressure, weights: Pressure = _LOAD_WEIGHTS) -> float:
@@ -155,11 +163,11 @@ class PressureGate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadAware:
-    """Syncs when progress outweighs pressure; weights and scales as published.
+    """Syncs when progress outweighs pressure, with the published weights and scales.
 
-    Staleness is on the side of progress: the older the state, the more likely a sync. The published
-    code has it on the side of pressure, which is `staleness=-0.25` here. `cost` is the weight of
-    the calibrated cost: 0 in its `wa_diloco`, 1 in its `wa_calibrated`.
+    We count staleness as progress, so an older state makes a sync more likely. The published code
+    counts it as pressure, which is `staleness=-0.25` here. `cost` is the weight of the calibrated
+    cost, which is 0 in that code's `wa_diloco` and 1 in its `wa_calibrated`.
     """
 
     loss: float = 0.5
@@ -190,10 +198,11 @@ def _capped(value: float, full: float) -> float:
 
 @dataclass
 class CostHistory:
-    """The cost of a sync at each second, to estimate what waiting would gain.
+    """The cost of a sync in each recent second, for estimating what waiting would gain.
 
-    Load comes in bursts. A moment is *dear* if it costs more than the mean, else *cheap*. The model
-    is the mean cost of each kind and the mean length of a burst of dear moments.
+    Load comes in bursts. A moment is *dear* if it costs more than the mean, and otherwise *cheap*.
+    The model consists of the mean cost of each kind, and the mean length of a spell of dear
+    moments.
     """
 
     costs: deque[float] = field(default_factory=lambda: deque(maxlen=COSTS_KEPT))
@@ -225,12 +234,13 @@ class CostHistory:
 
 @dataclass
 class Calibrated:
-    """Syncs when the answers that share the machine are safe, else at the least bad moment.
+    """Syncs when that is safe for the answers served on this machine, or at the least bad moment.
 
-    Safe: the calibrated bound of an answer's latency during a sync lies within the target. If it
-    does not, a sync comes when it would make no more answers late now than after waiting. The load
-    forecast predicts both; until it can, the cruder `history` does. The caller feeds them once a
-    second. While nothing is measured, the pressure gate decides.
+    A sync is safe if the calibrated bound on an answer's latency during it is within the target.
+    Otherwise the policy syncs once that would make no more answers late than waiting would.
+
+    `load_forecast` predicts both costs, and the cruder `history` stands in until that is fitted.
+    The caller feeds both once a second. While nothing has been measured, the pressure gate decides.
     """
 
     history: CostHistory = field(default_factory=CostHistory)
@@ -268,7 +278,7 @@ class RandomMoment:
 
     rng: random.Random
     _drawn: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Fragment -> (version, step)."""
+    """For each fragment, the version for which a step was drawn, and that step."""
 
     def judge(self, moment: Moment) -> tuple[bool, str]:
         version, at = self._drawn.get(moment.fragment, (-1, 0))

@@ -1,14 +1,18 @@
-"""The schedule of rounds: when one is due, may be put off, and may wait.
+"""The schedule of rounds: when a round is due, how far it may be put off, and its grace window.
 
-Self-clocking: a period is H inner steps of the *median* ready learner, counted per fragment since
-its last receipt, so slow learners do not hold the swarm and fast ones do not empty it. The first
-rounds are staggered, fragment p at step (p + 1) H / P, and a launch floor keeps them apart
-afterwards (Decoupled DiLoCo 1.2 and 1.4, where t_p spreads fragments over the period).
+A period is H inner steps of the *median* ready learner, counted for each fragment since the learner
+last received it. Slow learners therefore do not hold up the swarm, and fast ones do not trigger
+rounds for which the others have nothing.
 
-Where the run leaves slack, a round may be put off by so many steps (`policies.py` says when it is).
-Fixed rounds then keep appointments, H steps apart: the last merge's *offset* from its own shortens
-the next period. So a period has between H - slack and H + slack steps, and H on average, whatever
-the policy; and since the offset follows from the lineage's records, all nodes see one window.
+The first rounds are staggered, with fragment p of P due at step (p + 1) H / P. Afterwards, a least
+time between two openings, the *launch floor*, keeps them apart. See Decoupled DiLoCo 1.2 and 1.4,
+where t_p spreads the fragments over the period.
+
+If the run allows *slack*, a round may be put off by that many steps; `policies.py` decides when it
+is. Fixed rounds then still keep *appointments* that are H steps apart: the *offset* by which the
+last merge missed its appointment shortens the next period. Whatever the policy, a period thus has
+between H - slack and H + slack steps, and H on average. The offset follows from the lineage's
+records, so all nodes see the same window.
 """
 
 from collections.abc import Sequence
@@ -17,15 +21,17 @@ from itertools import accumulate
 from typing import NamedTuple
 
 FLOOR_SHARE = 0.5
-"""Launches may come twice as fast as H steps / P, to catch up after a pause, not faster."""
+"""Rounds open at least this share of H / P steps apart, which lets them catch up after a pause."""
 FLOOR_SHARE_FULL = 0.85
-"""The same where payloads fill the links, since the rules of 0.4. Two rounds that begin in one step
-delay each other, and then stay together."""
+"""Replaces `FLOOR_SHARE` where payloads fill the links, since the rules of 0.4.
+
+Two rounds that begin in the same step delay each other, and then stay together.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncTimes:
-    """The symbols of Decoupled DiLoCo: H, P, tau, K, gamma."""
+    """The settings that time the rounds. Decoupled DiLoCo calls them H, P, tau, K and gamma."""
 
     inner_steps: int
     num_fragments: int
@@ -40,7 +46,7 @@ class SyncTimes:
 
 @dataclass
 class Average:
-    """An exponential moving average that gives a new sample `weight`; None before the first."""
+    """An exponential moving average. Its `value` is None until the first sample."""
 
     value: float | None = None
     weight: float = 0.5
@@ -52,7 +58,10 @@ class Average:
 
 @dataclass
 class Clocks:
-    """xi_quorum and xi_sync, in seconds, as this synchronizer has seen them."""
+    """The usual times for reaching a quorum and for a sync, as this synchronizer has seen them.
+
+    Decoupled DiLoCo calls them xi_quorum and xi_sync.
+    """
 
     quorum_s: Average = field(default_factory=Average)
     sync_s: Average = field(default_factory=Average)
@@ -74,13 +83,14 @@ def steps_due(times: SyncTimes, fragment: int, version: int) -> int:
 
 
 class Window(NamedTuple):
-    """Inner steps since receipt: the next round comes from `opens` on, and by `closes`."""
+    """The range of steps, counted since the last receipt, in which the next round must come."""
 
     opens: int
     closes: int
 
 
 def window(times: SyncTimes, fragment: int, version: int, offset: int) -> Window:
+    """Returns the window of the round after `version`, moved earlier by `offset` steps."""
     opens = max(1, steps_due(times, fragment, version) - offset)
     return Window(opens, opens + times.slack_steps)
 
@@ -96,23 +106,28 @@ def next_offset(
 def is_due(
     times: SyncTimes, fragment: int, version: int, steps: Sequence[int], offset: int = 0
 ) -> bool:
-    """Whether the next round is due. `steps` has each ready learner's steps on this version, or 0
-    if it has not received it."""
+    """Returns whether the next round is due.
+
+    `steps` has each ready learner's steps on this version, or 0 if it has not received the version.
+    """
     return has_median_done(steps, window(times, fragment, version, offset).opens)
 
 
 def has_median_done(steps: Sequence[int], due: int) -> bool:
+    """Returns whether the median learner has taken at least `due` steps."""
     behind = sum(num < due for num in steps)
     return behind <= (len(steps) - 1) // 2 if steps else False
 
 
 DEFERRING_SHARE = 0.125
-"""The share of learners beyond which requests put a round off; of under eight, one does."""
+"""A round is put off if more than this share of the learners ask, which is one of up to seven."""
 
 
 def is_put_off(window: Window, steps: Sequence[int], defers: Sequence[bool]) -> bool:
-    """Whether the round waits, given each ready learner's steps and request for time. The window
-    closes with the median learner's steps, so that a slow or stalled one cannot prolong it."""
+    """Returns whether the round waits, given each ready learner's steps and request for time.
+
+    The window closes by the median learner's steps, so a slow or stalled learner cannot prolong it.
+    """
     asking = sum(asks and num < window.closes for num, asks in zip(steps, defers, strict=True))
     return asking > DEFERRING_SHARE * len(steps) and not has_median_done(steps, window.closes)
 
@@ -128,7 +143,7 @@ GRACE_UNKNOWN_S = 1.0
 """The longest grace window until xi_sync has been measured."""
 
 GRACE_UNKNOWN_STEPS = 2
-"""The cap in steps, where steps are slow: a learner reports only between two steps."""
+"""With slow steps, that window may last this many steps, as learners report only between steps."""
 
 
 def grace_s(times: SyncTimes, step_s: float, quorum_s: float, sync_s: float | None) -> float:

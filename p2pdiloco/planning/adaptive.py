@@ -1,9 +1,14 @@
-"""Chooses H, tau, the grace window and the density from measured links and step times.
+"""Plans adaptive rounds from the measured uplinks and step times.
 
-Every node plans for itself. Plans need not agree: a synchronizer's decides when its rounds open and
-close, and a payload describes its own density.
+A plan consists of H (the steps in a period), tau (the steps that a merge may take), the grace
+window, and the density of the payloads. Steps are counted at the *pace*, which is the step time of
+the fast learners.
 
-Rounds fill the links (`link_budget.py`). Some earlier runs keep to `fixed_share.py` instead.
+Every node plans for itself, and the plans need not agree. The synchronizer's plan decides when its
+rounds open and close, and each payload states its own density.
+
+Rounds are sized to fill the uplinks; see `link_budget.py`. Some runs of earlier releases use
+`fixed_share.py` instead.
 """
 
 import math
@@ -23,46 +28,63 @@ from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of,
 from p2pdiloco.planning.upload import SIMILAR_RATIO, UploadBudget
 
 SYNCS_PER_FULL_PERIOD = 1.25
-"""The least period over a merge's duration, so that it arrives before the next is due."""
+"""The shortest period as a multiple of the sync time, so that a merge arrives before the next."""
 LEAD_STEPS = 1
 """A round opens during the last step of its period, because snapshots are taken between steps."""
 DENSITY_FILLED = 1 / 16
-"""Under the rules of 0.4, payloads are denser only if that fits the shortest period. Otherwise a
-slow merge lengthens the period, whose denser payloads make the next merge slower still. Not
-so with a spreader, which passes a merge on at once."""
+"""Under the rules of 0.4, payloads exceed this density only if they fit the shortest period.
+
+Otherwise a slow merge would lengthen the period, whose denser payloads would make the next merge
+slower still. This does not apply with a spreader, which passes a merge on at once.
+"""
 SPARE_SHARE = 0.55
-"""Streamed payloads are denser only if the median uplink carries them in this share of the shortest
-period. On full links the fragments delay each other, which outweighs the gain in density."""
+"""Streamed payloads exceed `DENSITY_FILLED` only if they fit this share of the shortest period.
+
+The median uplink decides that. On full links the fragments delay each other, which costs more than
+the higher density gains.
+"""
 DIVIDED_MIN_S = 2.0
-"""A divided batch shortens the period as long as that density fits, and down to this time. Each
-round also costs processor time and writes."""
+"""A divided batch shortens the period as long as `DENSITY_FILLED` fits, but only to this time.
+
+Each round also costs processor time and disk writes.
+"""
 PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
-"""The fastest learners with this share of the throughput set the pace. Where the batch is divided,
-the others keep the work that misses a round, so fewer need to be awaited."""
+"""The fastest learners with this share of the throughput set the pace.
+
+Where the batch is divided, the others keep the work that misses a round, so fewer need to be
+awaited.
+"""
 EMBEDDING_FACTOR_MAX = 8.0
+"""A small embedding is sent at up to this multiple of the other fragments' density."""
 GRACE_MARGIN_S = 3.0
-"""The grace added for a repeated invitation. Only a silent member makes a round wait so long."""
+"""The grace added for repeating an invitation.
+
+Only a silent member makes a round wait this long.
+"""
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
 AWAITED_RATIO = 1.25
 """Since the rules of 0.6, rounds wait for a learner up to this much slower than the pace."""
 AWAITED_PERIOD_SHARE = 0.25
-"""They wait up to `SLOW_RATIO` only if the update takes at most this share of the period."""
+"""Rounds wait for a learner up to `SLOW_RATIO` slower if its update fits this share of a period."""
 INCLUDED_RATIO = 6.0
-"""Under the rules of 0.5, where the batch is divided, the period leaves time for one update of a
-learner that is up to this much slower."""
+"""Under the rules of 0.5, the period leaves time for one update of a learner this much slower.
+
+That applies only if the batch is divided.
+"""
 SLOW_MIN_S = 0.25
-"""The shortest step that counts as slow. Waiting for it costs less than a snapshot per step."""
+"""The shortest step that counts as slow. Waiting for a shorter one is cheaper than snapshots."""
 UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
 """A dense merge allows for 5 Mbit/s if no uplink is known, and for one that is at most this many
-times slower than the median."""
+times slower than the median.
+"""
 STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
 """Lower bounds on the step times and uplinks that peers claim, which are divided by."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Payloads:
-    """What a learner contributes in a period. A dense codec has no `density`."""
+    """The size of what a learner contributes in a period. `density` is None for a dense codec."""
 
     num_values: int
     density: float | None
@@ -79,9 +101,11 @@ class Payloads:
         return features_of(rules=self.rules, plans_rounds=True)
 
     def density_of(self, fragment: int, density: float) -> float:
-        """Returns a fragment's density. A small embedding is sent denser, up to a quarter of all
-        values sent: nearly all of it changes at the start, and the model cannot predict until it
-        arrives."""
+        """Returns one fragment's density, given the planned `density` of all.
+
+        A small embedding is sent more densely, up to a quarter of all values sent. Nearly all of it
+        changes at the start of a run, and the model cannot predict anything until it has arrived.
+        """
         if fragment > 0 or not self.num_embedding_values:
             return density
         factor = min(EMBEDDING_FACTOR_MAX, self.num_values / (4 * self.num_embedding_values))
@@ -93,14 +117,17 @@ class Payloads:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """What the plan rests on. Uplinks are in bytes per second; unknowns are 0 or left out."""
+    """The inputs of a plan.
+
+    Uplinks are in bytes per second, and unknown values are 0 or left out.
+    """
 
     steps_s: Sequence[float]
     """The step times of the active learners, including ours."""
     uplinks: Sequence[float]
     own_uplink: float
     sync_s: float
-    """The usual time from the opening of a round until we hold its merge."""
+    """The *sync time*: how long it usually takes from a round's opening until we hold its merge."""
     scale: "Scale | None" = None
     """The swarm's size and the run's length, in a run that fills its links."""
     serving_uplinks: Sequence[float] = ()
@@ -111,8 +138,11 @@ class Measurements:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scale:
+    """The size of the swarm and the length of the run, by which batch and rates are scaled."""
+
     num_members: int
     effective_members: float
+    """The result of `scaling.effective_members` for the newest merges."""
     has_spreader: bool
     own_step_s: float
     run_s: float
@@ -120,18 +150,21 @@ class Scale:
     rates_follow_length: bool = False
     rates_follow_members: bool = True
     steers: bool = True
-    """Whether batch and rates follow the plan. A script's do not."""
+    """Whether the batch and the rates follow the plan. Those of an attached script do not."""
     batch_steps: int = 1
     """The steps into which the spec's batch is divided."""
     own_least_steps: int = 1
+    """The steps per update that `batch.py` chooses for our learner."""
     pace_least_steps: int = 1
-    """The steps of an update that `batch.py` chooses for us, and for the fastest learner."""
+    """The steps per update that it chooses for the fastest learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundPlan:
-    """The period and density of adaptive rounds. `times` counts steps of `pace_s` seconds, and
-    `median_times` those of the median learner."""
+    """The period and density of adaptive rounds, each with a reason for the status page.
+
+    `times` counts steps of `pace_s` seconds, and `median_times` counts the median learner's steps.
+    """
 
     times: SyncTimes
     median_times: SyncTimes
@@ -145,9 +178,9 @@ class RoundPlan:
     """The factors on this learner's batch and rates, in a run that scales them."""
     effective_members: float = 1.0
     run_s: float = 0.0
-    """Those of the `Scale` that the factors rest on."""
+    """This and `effective_members` are copied from the `Scale` that the factors follow from."""
     lead_steps: int = LEAD_STEPS
-    """The steps that a learner at the pace takes at once."""
+    """The steps in one update of a learner at the pace. A round opens this many steps early."""
     pace_share: float = PACE_SHARE
     dense_s: float = 0.0
     """The time that the slowest member needs to upload the model at a byte per value."""
@@ -155,11 +188,11 @@ class RoundPlan:
     """The time of a round's uploads, where learners wait for them."""
     keeps_fast_pace: bool = False
     usual_density: float | None = None
-    """The density of a member with the planned uplink, where ours may be lower."""
+    """The density of a member with the planned uplink. Our own `density` may be lower."""
     synchronizer_density: float | None = None
     """Replaces `density` in sizing our own merges, where our uplink is below the planned one."""
     stride: int = 1
-    """This node contributes to one of so many rounds."""
+    """This node contributes to one in this many rounds."""
     needed_uplink: float = 0.0
     """If our uplink is too slow to help: the bytes per second that would be enough."""
 
@@ -182,8 +215,11 @@ class RoundPlan:
         return self.slow_step_s + GRACE_MARGIN_S
 
     def is_due(self, fragment: int, version: int, learners: Sequence[tuple[int, float]]) -> bool:
-        """Whether learners that can set the pace are in step H, given (steps, step time)
-        of each. The median learner suffices too, so that a false claim of speed blocks nothing."""
+        """Returns whether the fragment's round is due, given each learner's (steps, step time).
+
+        It is due once learners with enough throughput to set the pace are in their last update. The
+        median learner is enough too, so that a false claim of speed cannot block a round.
+        """
         due = schedule.window(self.times, fragment, version, self.lead_steps).opens
         done = sum(_speed(step_s) for steps, step_s in learners if steps >= due)
         if done and done >= self.pace_share * sum(_speed(step_s) for _, step_s in learners):
@@ -196,7 +232,10 @@ Plan = TypeVar("Plan", bound=RoundPlan)
 
 
 def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
-    """Plans the rounds. `least` has the spec's H and tau. It needs one learner's step time."""
+    """Plans the rounds. `least` has the spec's H and tau, which are the minimums.
+
+    `measured` must have the step time of at least one learner.
+    """
     is_divided = measured.scale and measured.scale.batch_steps > 1
     pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
     pace_s = pace_of(measured.steps_s, pace_share)
@@ -240,7 +279,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
 
 
 def _with_own_upload(plan: RoundPlan, payloads: Payloads, measured: Measurements) -> RoundPlan:
-    """Fits the contributions of a member whose uplink is slower than the planned one."""
+    """Adapts the plan to our own uplink, if that is slower than the planned one."""
     assert plan.usual_density and measured.scale
     if measured.own_uplink >= _planned_uplink(measured):
         return plan
@@ -266,8 +305,10 @@ def _with_own_upload(plan: RoundPlan, payloads: Payloads, measured: Measurements
 
 
 def pace_of(steps_s: Sequence[float], share: float = PACE_SHARE) -> float:
-    """Returns the median step time, weighted by throughput. With the plain median, one GPU among
-    laptops would make hundreds of steps between merges."""
+    """Returns the median step time, weighted by throughput.
+
+    With the plain median, one GPU among laptops would take hundreds of steps between merges.
+    """
     return 1 / schedule.self_weighted_median([_speed(step_s) for step_s in steps_s], share)
 
 
@@ -297,7 +338,7 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
 
 
 def slowest_awaited(measured: Measurements) -> float:
-    """Returns the slowest uplink that rounds allow for. The median bounds a false claim."""
+    """Returns the slowest uplink that rounds allow for. The median limits a false claim."""
     if not measured.uplinks:
         return UPLINK_ASSUMED
     return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
@@ -336,8 +377,11 @@ def _name_of_planned_uplink(measured: Measurements) -> str:
 def _least_s(
     least: SyncTimes, budget: LinkBudget | None, measured: Measurements, pace_s: float
 ) -> float:
-    """Returns the time of H updates. Those of a divided batch count only while the links have room
-    for so many rounds."""
+    """Returns the time of H updates, which is the shortest period.
+
+    With a divided batch, the smaller updates count only as far as the links have room for that many
+    rounds.
+    """
     steps_s, scale = least.inner_steps * pace_s, measured.scale
     if scale is None:
         return steps_s
@@ -392,7 +436,10 @@ def _density(
     least_s: float,
     period_s: float,
 ) -> tuple[float | None, str]:
-    """Returns the density that fills our uplink, or the planned one, as all download our part."""
+    """Returns the density that fills our uplink, and the reason.
+
+    An uplink above the planned one is not filled, because all members have to download our values.
+    """
     density, own = payloads.density, measured.own_uplink
     if density is None:
         return None, "the run's codec is dense"

@@ -15,7 +15,7 @@ HOP_S = 0.08
 TREE_NODES_MAX = 64
 """The most receivers in a tree. In a larger swarm some inner node would nearly always be gone."""
 RATE_STEP = 2**-0.5
-"""Each tree that is tried is wider than the last, and has this share of its rate."""
+"""Each tree that is tried is wider than the one before, and has this share of its rate."""
 _ROUNDING = 1e-9
 
 
@@ -28,9 +28,9 @@ def highest_rate(uplinks: Sequence[float]) -> float:
 
 
 def fastest_tree(uplinks: Sequence[float], num_bytes: float, hop_s: float = HOP_S) -> list[range]:
-    """Returns the children of each node in the tree that delivers so many bytes soonest.
+    """Returns the children of each node in the tree that delivers `num_bytes` soonest.
 
-    Earlier nodes are nearer to the root, so the caller lists fast uplinks first.
+    Earlier nodes are placed nearer to the root, so the caller lists fast uplinks first.
     """
     rate = highest_rate(uplinks)
     candidates = []

@@ -1,12 +1,15 @@
 """Decides which evaluation comes next, and on how much of the held-out sample.
 
-A learner stops training while it evaluates, so its evaluations share a budget: a share of the time
-since its first step. One that can wait starts only once the budget covers it, and so the share
-holds whenever the run ends. A run that is too short for a curve on the full sample gets its curve
-on a part of the sample. The final result always uses all of it.
+A learner stops training while it evaluates, so its evaluations share a *budget*, which is a share
+of the time since its first step. An evaluation that can wait starts only once the budget covers it,
+so the share is kept whenever the run ends.
+
+The evaluations of the merged model during a run form its *curve*, and the *base* is the model
+before training. A run that is too short for a curve on the full sample gets its curve on a part of
+the sample. The final result always uses the full sample.
 
 The bootstrap peer asks `next_evaluation` about the merged model, and each member asks
-`next_local_evaluation` about its own.
+`next_local_evaluation` about its own model.
 """
 
 import enum
@@ -16,53 +19,68 @@ from typing import NamedTuple
 
 SHORT_RUN_S = 420.0
 LONG_RUN_S = 600.0
-"""Between these lengths the share falls gradually, since a run's length is only an estimate."""
+"""Between these two lengths of a run, the share falls gradually, as the length is an estimate."""
 EARLY_S = 300.0
-"""In this time the base may take a short run's share. A long run has repaid that in ten minutes."""
+"""For this long, evaluating the base may take a short run's share of the time.
+
+A long run has made up for that after ten minutes.
+"""
 SHORT_RUN_SHARE = 0.08
 LONG_RUN_SHARE = 0.04
-"""Evaluation should cost under 10 % of a short run and under 5 % of a long one. We plan for four
-fifths of that, to leave a margin for an evaluation that takes longer than the last."""
+"""Evaluation should cost under 10 % of a short run and under 5 % of a long one.
+
+We plan for four fifths of that, to leave a margin for an evaluation that takes longer than the
+last.
+"""
 FORWARD_SHARE = 0.5
-"""The cost of evaluating a token over that of training on it. Without an adapter it is a third."""
+"""The cost of evaluating a token, relative to training on it. Without an adapter it is a third."""
 CHILD_START_S = 10.0
 """The time that a forecast allows a child process for loading the model."""
 
 PLANNED_EVALUATIONS = 8
-"""The sample is sized for this many. The base and four points remain if the run is a third shorter
-than expected."""
+"""The sample is sized for this many evaluations.
+
+If the run is a third shorter than expected, that still leaves the base and four points.
+"""
 FULL_SAMPLE = 1.0
 SAMPLE_SHARE_MIN = 1 / 16
-"""About 200 tokens, or four short chats. The loss of fewer says too little about the rest."""
+"""The smallest part of the sample: about 200 tokens, or four short chats.
+
+The loss on fewer tokens says too little about the rest.
+"""
 SAMPLE_SHARE_MAX = 7 / 8
-"""A larger part is rounded up to the full sample, whose scores the final result can reuse."""
+"""A larger part is rounded up to the full sample, so that the final result can reuse its losses."""
 CORRECTION_RATIO = 1.5
-"""The base is evaluated once more if its time shows that the sample is off by this factor."""
+"""The base is evaluated again if its time shows that the sample's size is off by this factor."""
 GROWTH_RATIO = 4.0
 """A curve begins anew once the run can afford a sample this much larger, as after an extension."""
 
 POINT_PERIOD_S = 60.0
 POINT_PROGRESS = 0.1
-"""A point of the curve is due after this long, or once this share of the run has been merged."""
+"""A point is due after `POINT_PERIOD_S`, or once this share of the run has been merged."""
 LOCAL_PERIOD_S = 120.0
-"""With slow steps, a member's own evaluation is due after this long, however few there were."""
+"""A member's own evaluation is due after this long, even if it has taken only a few steps."""
 
 CHECK_PERIOD_MIN_S = 30.0
 CHECK_SHARE_OF_LEARNER = LONG_RUN_SHARE / 2
 CHECK_SHARE_OF_CHILD = 0.1
-"""The bootstrap peer checks repeatedly while a member trains alone. These bound how often."""
+"""The bootstrap peer checks a member's work repeatedly while that member trains alone.
+
+These three constants limit how often: by a shortest period, and by the share of the time that
+checks may take in a learner or in a child process.
+"""
 
 
 class Job(enum.Enum):
     """The kinds of evaluation, the most urgent first."""
 
     CHECK = "check"
-    """Of unwitnessed work, which holds up merges."""
+    """The check of unwitnessed work, which holds up merges."""
     FINAL = "final"
     BASE = "base"
     CURVE = "curve"
     PREPARATION = "preparation"
-    """Of the base's part of the final result, by a learner that has nothing else to do."""
+    """The base's part of the final result, computed by a learner that has nothing else to do."""
 
     @property
     def is_urgent(self) -> bool:
@@ -71,6 +89,8 @@ class Job(enum.Enum):
 
 
 class Decision(NamedTuple):
+    """Which evaluation to run now, why, and on what share of the held-out sample."""
+
     job: Job | None
     """None if nothing is to be evaluated now."""
     reason: str
@@ -79,17 +99,20 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """The time that an executor has spent on evaluation, and that it would need for more."""
+    """The time that a learner or child has spent on evaluation, and that it would need for more."""
 
     elapsed_s: float
-    """The time since its first step, which has earned the budget."""
+    """The time since the learner's first step, from which the budget follows."""
     spent_s: float
     full_sample_s: float
-    """The expected time of an evaluation on the full sample. It is 0 if that is unknown, or if no
-    learner stops for it. Such an evaluation is paid for afterwards."""
+    """The expected time of an evaluation on the full sample.
+
+    It is 0 if the time is unknown, or if no learner has to stop for the evaluation. Such an
+    evaluation is charged to the budget afterwards.
+    """
 
     def affords(self, sample_share: float, share_of_time: float = LONG_RUN_SHARE) -> bool:
-        """Whether all evaluations, with one more on this sample, keep to this share of the time."""
+        """Returns whether one more evaluation keeps the total within this share of the time."""
         needed_s = self.spent_s + sample_share * self.full_sample_s
         return self.elapsed_s > 0 and needed_s <= share_of_time * self.elapsed_s
 
@@ -107,17 +130,17 @@ class Facts:
     """Whether the learner waits for the start or the end, and the result is not prepared."""
     is_training: bool = True
     has_new_model: bool = True
-    """Whether a whole merged model is held that has no score."""
+    """Whether the peer holds a whole merged model that has not been evaluated."""
     is_rolled_back: bool = False
     """Whether the owner has ordered a rollback since the last point."""
     left_s: float | None = math.inf
     """The expected time until the run ends; None until the members' speeds are known."""
     sample_share: float = FULL_SAMPLE
-    """The sample of the scores so far."""
+    """The share of the sample that the evaluations so far have used."""
     has_base: bool = False
     num_base_tries: int = 0
     has_base_failed: bool = False
-    """If so, the base is evaluated together with the next model."""
+    """Whether evaluating the base has failed. It is then evaluated together with the next model."""
     has_curve: bool = False
     last_point_at: float = 0.0
     progress: float = 0.0
@@ -132,18 +155,20 @@ class LocalFacts:
     lacks_base: bool = False
     """Whether nobody else can evaluate the base, because the member has its own data."""
     is_lent: bool = False
-    """Whether its learner also evaluates for the bootstrap peer."""
+    """Whether this member's learner also evaluates for the bootstrap peer."""
     has_stepped_enough: bool = False
     last_point_at: float = 0.0
 
 
 class TimeAccount:
-    """Adds up a learner's steps and evaluations. The steps predict the time of the first
-    evaluation, and each evaluation predicts that of the next."""
+    """Adds up the time of a learner's steps and evaluations.
+
+    The steps predict the time of the first evaluation, and each evaluation predicts the next one's.
+    """
 
     def __init__(self) -> None:
         self.sample_tokens = 0
-        """The size of the full sample, counted as a step's tokens are."""
+        """The size of the full sample, with tokens counted in the same way as a step's."""
         self._first_step_at = math.inf
         self._trained_s = 0.0
         self._trained_tokens = 0
@@ -157,12 +182,17 @@ class TimeAccount:
         self._trained_tokens += tokens
 
     def charge(self, seconds: float, sample_share: float | None) -> None:
-        """Charges a pause. Answers and failures have no `sample_share`, and predict nothing."""
+        """Charges a pause in training to the budget.
+
+        A pause for generating answers, or for a failed evaluation, has no `sample_share` and so
+        predicts nothing.
+        """
         self._spent_s += seconds
         if sample_share is not None:
             self._full_sample_s = seconds / sample_share
 
     def costs(self, now: float) -> Costs:
+        """Returns the time used so far, and the expected time of the next evaluation."""
         full_sample_s = self._full_sample_s
         if full_sample_s is None:
             token_s = self._trained_s / max(1, self._trained_tokens)
@@ -171,8 +201,11 @@ class TimeAccount:
 
 
 def next_evaluation(facts: Facts, now: float) -> Decision:
-    """Returns what the bootstrap peer evaluates now: a check, the final model, the base or a point
-    of the curve, in this order. An idle learner costs no training, and so needs no budget."""
+    """Returns what the bootstrap peer evaluates now.
+
+    In order of priority, that is a check of unwitnessed work, the final model, the base, or a point
+    of the curve. An idle learner loses no training, and so needs no budget.
+    """
     if facts.is_check_waiting:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
     if facts.lacks_result:
@@ -191,8 +224,11 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
 
 
 def next_local_evaluation(facts: LocalFacts, now: float) -> Decision:
-    """Returns whether a member evaluates its own model now. It uses the full sample, so that the
-    members' losses compare, and no more than a long run's share of the time."""
+    """Returns whether a member evaluates its own model now.
+
+    A member uses the full sample, so that the members' losses can be compared. It takes no more
+    than a long run's share of the time.
+    """
     if facts.lacks_base:
         return Decision(Job.BASE, "nobody else can evaluate the base on this member's data")
     if not facts.has_stepped_enough and now < facts.last_point_at + LOCAL_PERIOD_S:
@@ -225,13 +261,15 @@ def expected_points(run_s: float, evaluation_s: float) -> int:
 
 
 def learner_check_period_s(check_s: float) -> float:
-    """Returns the time between checks of unwitnessed work that a lent learner can afford."""
+    """Returns the time between checks of unwitnessed work that the owner's learner can afford."""
     return check_s / CHECK_SHARE_OF_LEARNER
 
 
 def check_period_s(check_s: float, learner_period_s: float) -> float:
     """Returns the time between the bootstrap peer's checks of unwitnessed work that still grows.
-    `learner_period_s` is 0 unless a learner evaluates."""
+
+    `learner_period_s` is 0 unless a learner does the evaluating.
+    """
     return max(CHECK_PERIOD_MIN_S, learner_period_s or check_s / CHECK_SHARE_OF_CHILD)
 
 
@@ -251,6 +289,7 @@ def _wanted_evaluation(facts: Facts, costs: Costs, now: float) -> Decision:
 
 
 def _is_paid_for(wanted: Decision, facts: Facts, costs: Costs) -> bool:
+    """Returns whether the budget covers the wanted evaluation."""
     if wanted.job is Job.BASE and costs.elapsed_s < EARLY_S:
         return costs.affords(wanted.sample_share, SHORT_RUN_SHARE)
     run_s = math.inf if facts.left_s is None else costs.elapsed_s + facts.left_s
@@ -258,8 +297,10 @@ def _is_paid_for(wanted: Decision, facts: Facts, costs: Costs) -> bool:
 
 
 def _sample_share(facts: Facts, costs: Costs) -> float:
-    """Returns the sample of the next score. It rarely changes, since only scores of one sample can
-    be compared."""
+    """Returns the share of the sample for the next evaluation.
+
+    It rarely changes, because only losses on the same sample can be compared.
+    """
     present = facts.sample_share
     if facts.left_s is None or not costs.full_sample_s:
         return present

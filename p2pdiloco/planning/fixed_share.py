@@ -1,7 +1,7 @@
-"""Keeps rounds to a fixed share of the uplinks. Frozen: signed runs rely on it.
+"""Keeps rounds to a fixed share of the uplinks. Do not change it, since signed runs rely on it.
 
-This is the plan of unscaled runs before the rules of 0.5. Other runs use it only until an uplink is
-measured, and for the shortest period of a dense codec.
+This is the plan of unscaled runs from before the rules of 0.5. Other runs use it only until an
+uplink has been measured, and for the shortest period of a dense codec.
 """
 
 from collections.abc import Sequence
@@ -15,24 +15,28 @@ from p2pdiloco.planning.link_budget import (
 )
 
 SYNCS_PER_PERIOD = 4
-"""The period as a multiple of a merge's duration, less one step. A quarter of the steps are then
-made in flight, and most of those are kept."""
+"""The period is this multiple of the sync time, less one step.
+
+A quarter of the steps are then taken while a merge is under way, and most of those are kept.
+"""
 SYNCS_PER_PERIOD_MIN = 2
 COPIES = 4
-"""A member's uploads per period, in contributions: its own, and a merge of thrice that."""
+"""A member's uploads per period, in contributions: its own, and a merge three times as large."""
 LINK_SHARE = 0.3
-"""The share of the median uplink that rounds may take. The load is uneven: a member that
-synchronizes several fragments sends more than twice the average."""
+"""The share of the median uplink that rounds may take.
+
+The load is uneven: a member that synchronizes several fragments sends more than twice the average.
+"""
 LINK_SHARE_MAX = 0.4
 """A member thins its payloads if they would take more of its own uplink than this."""
 LINK_SHARE_SPARE = 0.05
-"""It sends denser ones as long as they take less than this."""
+"""A member sends denser payloads as long as they take less than this share of its uplink."""
 SPARE_PERIOD_S = 5.0
-"""A longer period brings no more room for that, since denser payloads would lengthen it further."""
+"""A longer period makes no room for denser payloads, which would lengthen it further."""
 
 
 def hidden_s(sync_s: float, pace_s: float) -> float:
-    """Returns the shortest period that hides a merge of this duration."""
+    """Returns the shortest period in which training hides a merge that takes `sync_s`."""
     usual_s = min(SYNCS_PER_PERIOD * sync_s - pace_s, PERIOD_LONG_S)
     return max(usual_s, SYNCS_PER_PERIOD_MIN * sync_s)
 

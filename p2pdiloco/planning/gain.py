@@ -1,8 +1,9 @@
-"""Estimates whether a swarm will beat its fastest member.
+"""Estimates whether a swarm will train faster than its fastest member would alone.
 
-That depends on how often it exchanges each value, so a run needs enough merges and uplink per
-parameter. Both limits are rough, and lie below the shortest run of `benchmarks.worth`. An adapter
-since the rules of 0.4 gets a forecast of the speed-up instead, fitted to that benchmark.
+That depends on how often the swarm exchanges each value, so a run needs enough merges, and enough
+uplink per parameter. Both limits are rough, and lie below the shortest run of `benchmarks.worth`.
+Since the rules of 0.4, a run with an adapter gets a forecast of its speed-up instead, which is
+fitted to that benchmark.
 """
 
 import math
@@ -10,30 +11,38 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 BITS_PER_PARAMETER_MIN = 100
+"""The bits per trained parameter that an uplink must be able to carry during the run."""
 MERGES_MIN = 20
+"""The merges per fragment that a run needs."""
 DOMINANT_SHARE = 0.5
-"""A member with more of the throughput than this leaves the swarm little to gain, and so little to
-lose. Both limits rise in proportion to its share, to at most twice their value."""
+"""A member with more than this share of the throughput leaves the swarm little to gain.
+
+Both limits then rise in proportion to that member's share, to at most twice their value.
+"""
 MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
 """On free links, n members learn about n to this power times as fast as one, with whole and with
-divided batches."""
+divided batches.
+"""
 FEW_MEMBERS, FURTHER_EXPONENT_DIVIDED = 4.0, 0.4
 """Beyond so many members a divided batch gains only by this power, as fitted to eight."""
 WORTH_MIN_DIVIDED = 0.6
-"""On the scarcest links they learn this fast, where whole batches keep up with one member."""
+"""The speed-up of a divided batch on the slowest links. With whole batches it is 1."""
 TURNOVERS_HALF = 12.0
-"""They get halfway from the one to the other in a run that merges each value this many times."""
+"""A run that merges each value this many times gets halfway from the least speed-up to the most."""
 END_PERIODS = 2.0
 """The end of a run takes this many periods."""
 FAST_MEMBERS_EXPONENT = 0.95
 FAST_TURNOVERS_HALF = 6.0
 FAST_END_PERIODS = 1.5
-"""These three replace their namesakes for a divided batch under the rules of 0.6."""
+"""For a divided batch under the rules of 0.6, the `FAST_` constants replace the plain ones."""
 CROWDING_EXPONENT = 0.42
-"""There, the gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
+"""In that fit, the gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
 EVENNESS_EXPONENT = 0.15
-"""It also falls by this power of the effective members over the summed speed, which is 1 for equal
-members. A slow member's work is older when it is merged, and so adds less than its tokens."""
+"""In that fit, the gain also falls by this power of the members' unevenness.
+
+The unevenness is the effective members over the summed speed, and is 1 for equal members. A slow
+member's work is older when it is merged, and so adds less than its tokens suggest.
+"""
 GAIN_MIN = 0.1
 """The smallest gain that counts; a smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
@@ -46,6 +55,8 @@ ALL_CLEAR_MARGIN = 1.25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GainEstimate:
+    """The facts about a run from which its gain over the fastest member is estimated."""
+
     period_s: float
     num_merges: float | None
     """The merges of each fragment in the whole run; None in a run without an end."""
@@ -65,7 +76,7 @@ class GainEstimate:
 
     @property
     def speed_up(self) -> float | None:
-        """The fastest member's time to the swarm's loss, over the swarm's time."""
+        """How many times as fast as its fastest member the swarm reaches its loss, if forecast."""
         if not (self.merge_density and self.num_merges):
             return None
         turnovers = self.num_merges * self.merge_density
@@ -85,11 +96,12 @@ class GainEstimate:
 
     @property
     def is_dominated(self) -> bool:
-        """Whether the others add so little that no length of the run and no link would do."""
+        """Whether the other members add so little that no longer run or faster link would help."""
         return self.speed_up is not None and self._gain_max <= GAIN_MIN
 
     @property
     def _gain_max(self) -> float:
+        """The gain over the fastest member on unlimited links, where 0 is no gain."""
         members = 1 / self.fastest_share
         if self._has_fast_fit:
             crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
@@ -143,6 +155,7 @@ class GainEstimate:
 
     @property
     def _strictness(self) -> float:
+        """The factor by which a dominant member raises both limits."""
         return max(1.0, self.fastest_share / DOMINANT_SHARE)
 
 
@@ -189,5 +202,6 @@ def rounded_down(speed_up: float) -> str:
 
 
 def _rough(number: float) -> str:
+    """Formats a number with two significant digits."""
     rounded = float(f"{number:.2g}")
     return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:g}"

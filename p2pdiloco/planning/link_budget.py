@@ -1,7 +1,8 @@
-"""Fills the uplinks with rounds.
+"""Computes which periods and densities fit an uplink, so that rounds can fill it.
 
-At equal bytes, often and thin trains about as well as seldom and thick, or better. So the period is
-as short as the time and the messages of a round allow, and the density takes up the rest.
+For the same number of bytes, frequent sparse merges train at least as well as rare dense ones. So
+the period is as short as the duration and the messages of a round allow, and the density then uses
+up the rest of the uplink.
 """
 
 import math
@@ -11,24 +12,32 @@ DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
 DENSITY_STEP = 2**-0.25
 """Planned densities lie on a scale with four steps to each doubling."""
 DENSE = 1.0
-"""The density of all values, in a dense codec. A last merge is then the learners' plain mean."""
+"""The density of a payload with all values. A dense last merge is the learners' plain mean."""
 WIDENING_MAX = 4.0
 """A merge carries at most this many times the values of a contribution, in a swarm of any size."""
 LINK_SHARE = 0.8
 """Rounds may take this share of an uplink on average. The rest is for heartbeats and audits."""
 FLIGHT_SHARE = 0.33
-"""A round's uploads follow one another, and together may take this share of the period. What is
-learnt meanwhile counts for less."""
+"""A round's uploads follow one another, and together may take this share of the period.
+
+What the learners train during that time counts for less.
+"""
 PERIOD_LONG_S = 40.0
-"""Slow links lengthen the period up to this. Beyond it payloads become sparser instead, because
-frequent sparse merges train better than rare dense ones."""
+"""Slow links lengthen the period up to this.
+
+Beyond it payloads become sparser instead, because frequent sparse merges train better than rare
+dense ones.
+"""
 ROUND_BYTES, MESSAGE_SHARE = 1200, 0.15
 """The messages that a member sends for one round, and the share of its uplink that they get."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkBudget:
-    """What a period costs a member. With a spreader, a merge leaves its synchronizer once."""
+    """The uploads that one period costs a member.
+
+    With a spreader, the synchronizer uploads each merge only once.
+    """
 
     num_values: int
     largest_share: float
@@ -51,7 +60,8 @@ class LinkBudget:
 
     def period_for(self, ours: float, merge: float, uplink: float) -> float:
         """Returns the shortest period into which a contribution and a merge of these sizes fit."""
-        # Without a spreader everybody passes on one copy, and the holders double with each.
+        # Without a spreader, every member passes on one copy. Unless the merge is streamed, those
+        # copies follow one another, and the number of holders doubles with each.
         passed_on = 1 / self.num_members if self.has_spreader else 1.0
         in_turn = 1.0 if self.has_spreader or self.is_streamed else math.log2(self.num_members + 1)
         mean = ours + passed_on * merge + ROUND_BYTES * self.num_fragments
@@ -59,7 +69,7 @@ class LinkBudget:
         return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink
 
     def density(self, period_s: float, uplink: float) -> float:
-        """Returns the highest density that fits."""
+        """Returns the highest density that fits this period and uplink."""
         density = DENSITY_MAX
         while density > DENSITY_MIN and self.period_s(density, uplink) > period_s:
             density = max(DENSITY_MIN, density * DENSITY_STEP)
@@ -72,7 +82,10 @@ def sparse_bytes(num_values: int, density: float) -> float:
 
 
 def merge_density(density: float, num_members: int) -> float:
-    """Returns the density to which a merge is cut, since the union of contributions fills in."""
+    """Returns the density to which a merge is cut.
+
+    It is higher than a contribution's, because the members send different positions.
+    """
     return min(2 * DENSITY_MAX, density * min(WIDENING_MAX, num_members))
 
 

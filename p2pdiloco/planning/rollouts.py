@@ -1,9 +1,9 @@
 """Plans the rounds of an RL run, whose learners wait for each merge.
 
-H is the number of minibatches in a share, and the rollouts set the period. That leaves the codec:
-payloads are dense if the uploads of a round then take a small share of the step, and otherwise as
-dense as fits that share (`link_budget.py`). What is not sent is late, so the run's density is the
-least.
+H is the number of minibatches in a learner's share, and the rollouts determine the period. So only
+the density is left to plan. Payloads are dense if a round's uploads then take a small part of the
+RL step. Otherwise they are as dense as fits that part; see `link_budget.py`. Values that are not
+sent arrive late, so the density never falls below the run's own setting.
 """
 
 import math
@@ -17,11 +17,13 @@ from p2pdiloco.planning.link_budget import DENSE, FLIGHT_SHARE, LinkBudget, mbit
 WAIT_SHARE = 0.15
 """The uploads of a round may take this share of the time for a step's rollouts and learning."""
 WAIT_MIN_S = 2.0
-"""They may always take this long, which is what dispatching a step costs anyway."""
+"""The uploads may always take this long, which is what dispatching a step costs anyway."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutPlan(RoundPlan):
+    """The plan of an RL run. `work_s` is the time from a merge until the next round opens."""
+
     work_s: float
 
     @property
@@ -30,7 +32,7 @@ class RolloutPlan(RoundPlan):
 
     @property
     def slow_step_s(self) -> float:
-        """Infinite, since a round opens only after the shares and so waits for every learner."""
+        """Infinite, because a round opens only after the shares, and so waits for every learner."""
         return math.inf
 
     @property

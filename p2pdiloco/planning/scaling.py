@@ -1,11 +1,12 @@
-"""Scales batch, learning rates and outer step with period and swarm size.
+"""Scales the batch, the learning rates and the outer step with the period and the swarm's size.
 
-The spec has the settings of one machine alone. The mean of n learners has the signal of one and
-1/n of the variance, so the swarm can step further, and a learner's own unmerged work says less
-about where the swarm goes. The exponents are tuned with `benchmarks.worth`.
+The spec has the settings for one machine alone. The mean of n learners has the same signal as one
+learner and 1/n of the variance. The swarm can therefore take longer steps, and a learner's own
+unmerged work says less about where the swarm is going. The exponents are tuned with
+`benchmarks.worth`.
 
-Every replica computes the outer step to the same bits, so these are sums, products and square
-roots only, which IEEE 754 defines exactly.
+Every replica must compute the outer step to the same bits. Its factors therefore use only sums,
+products and square roots, which IEEE 754 defines exactly.
 """
 
 import math
@@ -17,7 +18,7 @@ STEPS_PER_PERIOD = 8
 STEPS_PER_RUN = 2000
 """The batch stays small enough for this many updates in the whole run."""
 SHORTNESS_MAX = 16.0
-"""Rates rise as a run gets shorter, until it is this many times shorter than that."""
+"""Rates rise as a run gets shorter, until it is this many times shorter than `STEPS_PER_RUN`."""
 BATCH_FACTOR_MAX = 256
 FRESH_PERIODS = 4.0
 """An update that takes longer than this many periods loses weight in proportion."""
@@ -26,6 +27,8 @@ MEMBERS_MAX = 64.0
 
 
 class Counters(Protocol):
+    """The tokens and steps of one contribution."""
+
     @property
     def tokens(self) -> int: ...
     @property
@@ -43,7 +46,7 @@ def outer_factor(members: float, is_outer_only: bool = False) -> float:
     """Returns the factor on the outer learning rate.
 
     The swarm steps about sqrt(members) times as far as one learner. If `is_outer_only`, the outer
-    step has all of that. Otherwise it has members^(5/16), and the inner rates have the rest.
+    step takes all of that factor. Otherwise it takes members^(5/16), and the inner rates the rest.
     """
     if is_outer_only:
         return math.sqrt(members)
@@ -52,17 +55,20 @@ def outer_factor(members: float, is_outer_only: bool = False) -> float:
 
 
 def trend_gain(members: float) -> float:
-    """Returns the multiple of the outer EMA that the outer step adds.
+    """Returns the multiple of the outer EMA (in names: *trend*) that the outer step adds.
 
-    A longer step would overshoot in the steep directions, which a learner settles within a period.
-    The EMA holds only the flat ones, in which merge after merge goes the same way.
+    Simply taking a longer step would overshoot in the steep directions, in which a learner
+    converges within a period. The EMA holds only the flat directions, in which one merge after
+    another goes the same way.
     """
     return math.sqrt(members) - 1
 
 
 def lookahead_factor(members: float, has_trend: bool = False) -> float:
-    """Returns the factor on the share of its unsent work that a learner keeps in its weights. With
-    an outer EMA, that work will move the model further once it is sent."""
+    """Returns the factor on the share of its unsent work that a learner keeps in its weights.
+
+    With an outer EMA (`has_trend`), that work will move the model further once it is sent.
+    """
     return keep_factor(members) if has_trend else 1 / math.sqrt(members)
 
 
@@ -72,27 +78,33 @@ def keep_factor(members: float) -> float:
 
 
 def age_factor(periods: float) -> float:
-    """Returns the factor on an update that takes so many periods, and is that stale at its end."""
+    """Returns the weight of an update that takes this many periods, and so ends stale."""
     return FRESH_PERIODS / max(FRESH_PERIODS, periods)
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:
-    """Returns the steps in one update, a power of two, for a learner that makes so many steps in a
-    period and in the run."""
+    """Returns the number of steps in one update, which is a power of two.
+
+    The learner takes `period_steps` steps in a period, and `run_steps` steps in the whole run.
+    """
     most = min(period_steps / STEPS_PER_PERIOD, run_steps / STEPS_PER_RUN, BATCH_FACTOR_MAX)
     return 1 << max(0, int(most).bit_length() - 1)
 
 
 def rated_batches(batches: float, run_steps: float) -> float:
-    """Returns the multiple of the spec's batch that the rates follow. A smaller batch needs lower
-    rates against its noise, but a short run gains more from going far."""
+    """Returns the multiple of the spec's batch by which the learning rates are scaled.
+
+    A smaller batch is noisier and needs lower rates, but a short run gains more from long steps.
+    """
     shortness = STEPS_PER_RUN / max(1.0, run_steps)
     return max(batches, min(1.0, batches * shortness))
 
 
 def rate_factor(batch_factor: float, members: float, run_steps: float = math.inf) -> float:
-    """Returns the factor on the inner learning rates, rounded so that it seldom changes. The rates
-    are tuned for `STEPS_PER_RUN` steps or more."""
+    """Returns the factor on the inner learning rates, rounded so that it seldom changes.
+
+    The rates are tuned for `STEPS_PER_RUN` steps or more.
+    """
     shortness = min(SHORTNESS_MAX, max(1.0, STEPS_PER_RUN / max(1.0, run_steps)))
     return round(
         math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25), 1

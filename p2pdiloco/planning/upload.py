@@ -1,8 +1,9 @@
-"""Fits a member's contributions to its uplink, so that a slow one holds up no round.
+"""Fits a member's contributions to its uplink, so that a slow uplink does not hold up the rounds.
 
-A round allows a member the upload time of the planned uplink, and more in proportion to the
-member's share of the work. A member that would take longer sends fewer values. If even the sparsest
-payload is too slow it skips rounds, and if that is not enough either, it cannot help.
+A round allows each member the upload time of the planned uplink, plus extra time in proportion to
+the member's share of the work. A member that would take longer sends fewer values. If even the
+sparsest payload takes too long, the member skips rounds. If that is not enough either, it *cannot
+help*, and only follows the merges.
 """
 
 import math
@@ -11,28 +12,32 @@ from dataclasses import dataclass
 from p2pdiloco.planning.link_budget import DENSITY_MIN, DENSITY_STEP, LINK_SHARE, sparse_bytes
 
 WAIT_PER_SHARE = 0.25
-"""The extra time for a member, in periods for each unit of its share of the work. A merge that is
-a whole period late loses about a quarter of its worth, so this costs far less than the work adds.
+"""A member's extra time, in periods, is this multiple of its share of the work.
+
+A merge that is a whole period late loses about a quarter of its value, so the wait costs far less
+than the member's work adds.
 """
 SKIPPING_MIN_S = 0.5
 """An upload of up to this time skips no round, since uplinks are measured only roughly."""
 ACK_SHARE = 0.025
 """The acknowledgements of a download take this share of its size on the uplink."""
 STRIDE_MAX = 4
-"""A member sends in at least one of so many rounds. Older work would have almost no weight."""
+"""A member contributes to at least one in this many rounds. Older work has almost no weight."""
 INDISPENSABLE_SHARE = 1 / 3
-"""If more of the work than this is behind slow uplinks, it is worth longer periods."""
+"""If more than this share of the work is behind slow uplinks, the period grows for them instead."""
 SIMILAR_RATIO = 2.0
-"""In that sum, a member counts the uplinks of up to this multiple of its own."""
+"""For that share, a member counts all uplinks of up to this multiple of its own as slow."""
 HELPLESS_S = 30.0
 """A member stops once it has been unable to help for this long, which outlasts a slow start."""
 
 
 @dataclass(frozen=True, slots=True)
 class Upload:
+    """What one member sends."""
+
     density: float
     stride: int = 1
-    """The member contributes to one of so many rounds."""
+    """The member contributes to one in this many rounds."""
     needed_uplink: float = 0.0
     """If the member cannot help: the bytes per second with which it could."""
 
@@ -51,7 +56,9 @@ class UploadBudget:
 
     def upload_for(self, uplink: float, work_share: float, slow_links_share: float) -> Upload:
         """Returns what a member with this uplink and this share of the throughput sends.
-        `slow_links_share` is that of all members with a similar or slower uplink."""
+
+        `slow_links_share` is the throughput share of all members with a similar or slower uplink.
+        """
         usual_s = self._num_bytes(self.density) / self.uplink
         allowed_s = usual_s + WAIT_PER_SHARE * work_share * self.period_s
         full_link_s = LINK_SHARE * self.largest_share * self.period_s
