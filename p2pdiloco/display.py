@@ -21,8 +21,10 @@ def escaped(text: str) -> str:
 
 def duration(s: float) -> str:
     """Formats seconds like "40 ms", "4 min" or "2 h 5 min". Minutes are rounded down."""
+    if 0 < s < 0.0995:
+        return f"{s * 1000:.0f} ms"
     if s < 60:
-        return f"{s * 1000:.0f} ms" if 0 < s < 0.0995 else f"{s:.2g} s"
+        return f"{s:.2g} s"
     hours, minutes = divmod(int(s // 60), 60)
     if hours >= 24:
         return f"{hours // 24} d {hours % 24} h"
@@ -31,5 +33,10 @@ def duration(s: float) -> str:
 
 def rough_duration(s: float) -> str:
     """Formats an estimated time, rounded to the smallest unit shown and to at least a second."""
-    unit_s = 1 if s < 60 else 60 if s < 86400 else 3600
+    if s < 60:
+        unit_s = 1
+    elif s < 86400:
+        unit_s = 60
+    else:
+        unit_s = 3600
     return duration(max(1, unit_s * round(s / unit_s)))

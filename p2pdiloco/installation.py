@@ -19,7 +19,8 @@ def source() -> str:
     """Returns the URL from which p2pdiloco was installed, or else the placeholder "SOURCE"."""
     origin = _origin()
     url = origin.get("url", "SOURCE")
-    if vcs := origin.get("vcs_info"):
+    vcs = origin.get("vcs_info")
+    if vcs:
         return f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
     return str(url)
 

@@ -78,8 +78,8 @@ class Node:
         saved: Mapping[str, Any] | None = None,
         orders: OrderLog | None = None,
     ):
-        num = len(config.genesis_digests)
-        held = list(chains) or [None] * num
+        num_fragments = len(config.genesis_digests)
+        held = list(chains) or [None] * num_fragments
         registers = [FragmentProgress(p, chain) for p, chain in enumerate(held)]
         strategy = strategy_of(config)
         self.state = strategy.state_type(
@@ -89,7 +89,7 @@ class Node:
             now,
             registers,
             Membership(config.me, trusts_hearsay=not config.is_robust),
-            Ledger(num),
+            Ledger(num_fragments),
             Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
             orders=orders,
             awaits_start=config.wait_for > 0 and not (saved and saved.get("started")),
@@ -120,21 +120,10 @@ class Node:
             self.strategy.before_event()
             self._dispatch(event)
         if not state.gone:
-            self.ending.update()
-            if state.config.autoscales and state.is_ending != was_ending:
-                self.strategy.heartbeats.deadline = now  # the last rounds wait for this news
-            if self.start.update(self.strategy.heartbeats.is_due):
-                self.strategy.heartbeats.deadline = now
-            standstill.watch(state, event, self.strategy.holds_learner or state.awaits_start)
-            learner.follow_amendments(state)
-            if isinstance(event, _STEERING_EVENTS):
-                steering.steer(state, self.strategy.tokens_merged)
-            is_due = isinstance(event, _ALLOWANCE_EVENTS) or self.strategy.heartbeats.is_due
-            if (is_due or state.is_ending != was_ending) and self.allowance.update():
-                self.strategy.heartbeats.deadline = now
-            self.strategy.after_event(event)
+            self._after_event(event, was_ending)
             self._poll()
-        actions, state.out = state.out, []
+        actions = state.out
+        state.out = []
         return actions
 
     @property
@@ -142,8 +131,9 @@ class Node:
         """The time at which `handle` must be called with Woke; None after leaving."""
         if self.state.gone:
             return None
-        heartbeat, round_ = self.strategy.heartbeats.deadline, self.strategy.deadline
-        return heartbeat if round_ is None else min(heartbeat, round_)
+        heartbeat_at = self.strategy.heartbeats.deadline
+        round_at = self.strategy.deadline
+        return heartbeat_at if round_at is None else min(heartbeat_at, round_at)
 
     @property
     def condition(self) -> Condition:
@@ -191,14 +181,18 @@ class Node:
         state = self.state
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
-        tally = [list(count) for count in state.tally.counts.items()]
-        later = {"proofs": proofs, "confirmed": state.end.confirmed, "tally": tally}
-        later["agreed"] = state.end.agreed
-        later["partners"] = self.ending.partners_to_save()
-        later["several_invites"] = state.has_several_invites
-        later["started"] = state.config.wait_for > 0 and not state.awaits_start
-        later["read"] = self.dealer.save() if self.dealer else []
-        return saved | self.strategy.save() | {key: value for key, value in later.items() if value}
+        optional = {
+            "proofs": proofs,
+            "confirmed": state.end.confirmed,
+            "tally": [list(count) for count in state.tally.counts.items()],
+            "agreed": state.end.agreed,
+            "partners": self.ending.partners_to_save(),
+            "several_invites": state.has_several_invites,
+            "started": state.config.wait_for > 0 and not state.awaits_start,
+            "read": self.dealer.save() if self.dealer else [],
+        }
+        present = {key: value for key, value in optional.items() if value}
+        return saved | self.strategy.save() | present
 
     def records_after(self, fragment: int, version: int) -> tuple[Record, ...]:
         """Returns our records after `version`, oldest first, to answer a peer's `FetchRecords`."""
@@ -233,7 +227,8 @@ class Node:
 
     def _dispatch(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
         """Passes the event to the part of the node that is responsible for it."""
-        state, strategy = self.state, self.strategy
+        state = self.state
+        strategy = self.strategy
         match event:
             case events.Woke():
                 pass
@@ -270,7 +265,8 @@ class Node:
             case events.OrdersFound(orders):
                 self._orders_found(orders)
             case events.InvitesListed():
-                self.start.invites, self.ending.partners.invite_names = event, event.names
+                self.start.invites = event
+                self.ending.partners.invite_names = event.names
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():
@@ -281,9 +277,30 @@ class Node:
             case _:
                 strategy.handle(event)
 
+    def _after_event(self, event: events.Event, was_ending: bool) -> None:
+        """Updates everything that follows from the state which the event has left."""
+        state = self.state
+        heartbeats = self.strategy.heartbeats
+        self.ending.update()
+        has_ending_changed = state.is_ending != was_ending
+        if state.config.autoscales and has_ending_changed:
+            heartbeats.deadline = state.now  # The last rounds are waiting for this news.
+        if self.start.update(heartbeats.is_due):
+            heartbeats.deadline = state.now
+        standstill.watch(state, event, self.strategy.holds_learner or state.awaits_start)
+        learner.follow_amendments(state)
+        if isinstance(event, _STEERING_EVENTS):
+            steering.steer(state, self.strategy.tokens_merged)
+        is_allowance_due = isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due
+        if (is_allowance_due or has_ending_changed) and self.allowance.update():
+            heartbeats.deadline = state.now
+        self.strategy.after_event(event)
+
     def _poll(self) -> None:
+        """Does the periodic work if a heartbeat is due, and lets the strategy advance."""
         strategy = self.strategy
-        if beats := strategy.heartbeats.is_due:
+        beats = strategy.heartbeats.is_due
+        if beats:
             self.ending.beat()
             if self.dealer:
                 self.dealer.beat()
@@ -347,7 +364,8 @@ class Node:
 
     def _learner_started(self) -> None:
         if self.dealer:
-            self.dealer.learner_started()  # first, since it steps as soon as it has the fragments
+            # The data comes first, because the learner steps as soon as it has the fragments.
+            self.dealer.learner_started()
         self.allowance.learner_started()
         learner.learner_started(self.state)
 
@@ -360,7 +378,8 @@ class Node:
         learner.update_speed_and_loss(state, event)
         if self.dealer:
             self.dealer.blocks_read(event.blocks)
-        self.strategy.handle(event)  # first, so that an announcement has any request for time
+        # The strategy goes first, so that an announcement includes any new request for time.
+        self.strategy.handle(event)
         for register, steps in zip(state.registers, before, strict=True):
             if steps < state.window(register).opens <= register.steps:
                 self.strategy.announce_due(register)
@@ -371,7 +390,8 @@ class Node:
         In a large swarm it tells only the members that are waiting for it, and a random sample of
         the rest.
         """
-        state, waiting = self.state, self.strategy.leave()
+        state = self.state
+        waiting = self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:
             chosen = dict.fromkeys([*waiting, *state.rng.sample(peers, FAREWELLS_MAX)])

@@ -20,9 +20,12 @@ SURPLUS = 1 / 32
 With this surplus, one merge usually reaches the end, and the learners of a long run get there
 before they have to rest.
 """
-REST_MAX_S, REST_MAX_PERIODS = 60.0, 3
-"""If nothing is merged for this long and this many periods, the learner continues without a limit,
-where a synchronizer of 0.3.0 or a partner in gossip may be waiting for its steps.
+REST_MAX_S = 60.0
+REST_MAX_PERIODS = 3
+"""If nothing is merged for `REST_MAX_S` plus this many periods, the learner's limit is lifted.
+
+This applies only where the next merge may need more steps from a resting learner, as with a
+synchronizer of release 0.3.0 or a partner in gossip.
 """
 
 
@@ -30,7 +33,8 @@ class Allowance:
     """Sets the learner's limit on tokens, and marks the learner as resting when it reaches it."""
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
-        self._node, self._progress = node, progress
+        self._node = node
+        self._progress = progress
         self._num_tokens = 0
         """The tokens that the current learner process has trained."""
         self._limit: int | None = None
@@ -38,19 +42,22 @@ class Allowance:
         """The run's merged tokens when the learner last began to rest, and the time of that."""
 
     def learner_started(self) -> None:
-        self._num_tokens, self._limit = 0, None
+        self._num_tokens = 0
+        self._limit = None
 
     def steps_done(self, tokens: int) -> None:
         self._num_tokens += tokens
 
     def update(self) -> bool:
         """Sends the learner its new limit, and returns whether it has begun or stopped resting."""
-        node, left = self._node, self._tokens_left()
+        node = self._node
+        left = self._tokens_left()
         limit = None if left is None else self._num_tokens + left
         if node.learner_alive and limit != self._limit:
             self._limit = limit
             node.do(LimitLearner(limit))
-        learner, was_resting = node.learner, node.learner.is_resting
+        learner = node.learner
+        was_resting = node.learner.is_resting
         learner.is_resting = (left == 0 or learner.at_loop_end is not None) and not node.is_ending
         if learner.is_resting and not was_resting and learner.stepped_at < node.now:
             learner.busy_until = learner.stepped_at + node.update_s
@@ -65,14 +72,15 @@ class Allowance:
             return 0
         if node.end_tokens is None or node.config.rolls_out or not node.learner_alive:
             return None
-        if node.is_ending:  # it is paused, but for the one step that a dense merge may need
+        if node.is_ending:  # The learner is paused, but a dense last merge may need one more step.
             return 1
         left = max(0, math.ceil(self._progress.share_left((1 + SURPLUS) * node.end_tokens)))
         return left if left or self._may_rest() else None
 
     def _may_rest(self) -> bool:
         """Returns whether the learner may go on resting, or has waited too long for a merge."""
-        node, merged = self._node, self._progress.tokens_merged
+        node = self._node
+        merged = self._progress.tokens_merged
         if self._rest[0] != merged or self._progress.merges_when_resting or node.lacks_quorum:
             self._rest = merged, node.now
         period_s = node.plan.period_s if node.plan else node.times.inner_steps * node.swarm_step_s()

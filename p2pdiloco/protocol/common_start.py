@@ -28,15 +28,20 @@ class CommonStart:
         node = self._node
         if not node.awaits_start:
             return False
-        if reason := self._reason_to_start():
-            node.awaits_start, node.awaited = False, ""
-            node.learner.stepped_at = node.now  # or the first rounds would take it for a slow one
+        reason = self._reason_to_start()
+        if reason:
+            node.awaits_start = False
+            node.awaited = ""
+            # Otherwise the first rounds would take the time spent waiting for a slow step.
+            node.learner.stepped_at = node.now
             if not node.is_ending:
                 node.do(PauseLearner(False))
                 node.note(f"the wait for the start is over: {reason}")
             return True
-        is_news, self._was_loaded = node.is_loaded != self._was_loaded, node.is_loaded
-        if (beats or is_news) and (sentence := self._sentence()) != node.awaited:
+        is_news = node.is_loaded != self._was_loaded
+        self._was_loaded = node.is_loaded
+        sentence = self._sentence() if beats or is_news else node.awaited
+        if sentence != node.awaited:
             node.awaited = sentence
             if sentence:
                 node.note(sentence)
@@ -44,7 +49,8 @@ class CommonStart:
 
     def _reason_to_start(self) -> str | None:
         """Returns why the wait is over, or None if it goes on."""
-        node, num = self._node, self._node.config.wait_for
+        node = self._node
+        num = self._node.config.wait_for
         if node.is_ending or (node.orders and node.orders.has_start):
             return "the owner has ordered it"
         heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
@@ -56,7 +62,8 @@ class CommonStart:
 
     def _sentence(self) -> str:
         """Describes whom the run is waiting for. Returns "" while this node is still loading."""
-        node, num = self._node, self._node.config.wait_for
+        node = self._node
+        num = self._node.config.wait_for
         if not (node.is_loaded or node.config.is_observer):
             return ""
         known = node.membership.members.values()
@@ -65,11 +72,15 @@ class CommonStart:
         loading = [self._name(m) for m, h in heard if m.alive(node.now) and not h.is_loaded]
         away = [self._name(m) for m, _ in heard if not m.alive(node.now)]
         parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]
-        parts += [f"{_are(loading)} still loading"] if loading else []
-        parts += [f"{_are(away)} offline"] if away else []
-        if (missing := num - ready - len(loading) - len(away)) > 0:
+        if loading:
+            parts.append(f"{_names_with_verb(loading)} still loading")
+        if away:
+            parts.append(f"{_names_with_verb(away)} offline")
+        missing = num - ready - len(loading) - len(away)
+        if missing > 0:
             parts.append(f"{missing} {'has' if missing == 1 else 'have'} not joined yet")
-        if missing > 0 and (unused := self.invites.unused):
+        unused = self.invites.unused
+        if missing > 0 and unused:
             invites = "invites" if unused[1:] else "invite"
             parts.append(f"nobody has used the {invites} of {name_list(unused)}")
         remedy = " `p2pdiloco start` starts without them." if node.config.is_observer else ""
@@ -79,12 +90,14 @@ class CommonStart:
         return self.invites.names.get(member.peer) or member.name
 
 
-def _are(names: Sequence[str]) -> str:
+def _names_with_verb(names: Sequence[str]) -> str:
     return f"{name_list(names)} {'is' if len(names) == 1 else 'are'}"
 
 
 def name_list(names: Sequence[str]) -> str:
     """Joins sorted names as in "Anna, Ben and Carla", ending a long list with "and 3 more"."""
     shown = sorted(names)[:NAMES_SHOWN]
-    *first, last = [*shown, f"{len(names) - len(shown)} more"] if names[NAMES_SHOWN:] else shown
+    if len(names) > NAMES_SHOWN:
+        shown.append(f"{len(names) - NAMES_SHOWN} more")
+    *first, last = shown
     return f"{', '.join(first)} and {last}" if first else last

@@ -58,9 +58,9 @@ def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWit
     """
     peer, grant, signature = credential
     granted = grant_bytes(run_id, grant.invite, grant.expires_at)
-    return verify(owner, granted, grant.signature) and verify(
-        grant.invite, credential_bytes(run_id, peer, grant), signature
-    )
+    if not verify(owner, granted, grant.signature):
+        return False
+    return verify(grant.invite, credential_bytes(run_id, peer, grant), signature)
 
 
 def grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:

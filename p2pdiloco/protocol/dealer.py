@@ -54,7 +54,9 @@ class Dealer:
     """Chooses the blocks that this node's learner reads, from what the other members report."""
 
     def __init__(self, node: CoreState, deck: Deck, progress: Progress) -> None:
-        self._node, self._deck, self._progress = node, deck, progress
+        self._node = node
+        self._deck = deck
+        self._progress = progress
         self._read = Spans()
         """The blocks that any member is known to have read."""
         self._begun: list[Span] = []
@@ -63,19 +65,19 @@ class Dealer:
         """The blocks that our learner has read, and whose tokens are not merged yet."""
         self._claim: list[Span] = []
         """The blocks that our learner reads next."""
-        self._again: list[Span] = []
+        self._to_reread: list[Span] = []
         """Blocks that were read but not merged, and that this learner is to read first."""
-        self._dealt_again = Spans()
+        self._reassigned = Spans()
         """The blocks of departed members that have been divided among the others already."""
-        self._others: dict[PeerId, tuple[int, Reading]] = {}
+        self._reports: dict[PeerId, tuple[int, Reading]] = {}
         """The incarnation and the last report of each recently heard member."""
-        self._next: int | None = None
+        self._next_block: int | None = None
         """The block after the learner's last one."""
         self._news = deque([Spans()], maxlen=NEWS_BEATS)
         """The blocks that were read in each recent heartbeat period, the newest first."""
         self._step_blocks = 1
         """The number of blocks in the learner's last report."""
-        self._dealt: list[Span] = []
+        self._assigned: list[Span] = []
         """The assignment that the learner was last given."""
 
     def save(self) -> list[int]:
@@ -90,9 +92,11 @@ class Dealer:
 
     def learner_started(self) -> None:
         """Gives a new learner its blocks, starting with those whose work the last one lost."""
-        self._again = [*self._unmerged, *self._again][:OWN_SPANS_MAX]
-        self._begun, self._unmerged, self._dealt = [], [], []
-        self._deal(is_starting=True)
+        self._to_reread = [*self._unmerged, *self._to_reread][:OWN_SPANS_MAX]
+        self._begun = []
+        self._unmerged = []
+        self._assigned = []
+        self._assign(is_starting=True)
 
     def blocks_read(self, spans: Sequence[Span]) -> None:
         """Records the blocks that the learner has begun, and extends its claim if that runs low."""
@@ -101,65 +105,71 @@ class Dealer:
             self._news[0].add(span)
         self._begun = joined([*self._begun, *spans])[-BEGUN_KEPT:]
         self._unmerged = joined([*self._unmerged, *spans])[-OWN_SPANS_MAX:]
-        self._again = Spans(spans).outside(self._again)
+        self._to_reread = Spans(spans).outside(self._to_reread)
         self._claim = self._read.outside(self._claim)
         self._step_blocks = max(1, size_of(spans))
-        self._next = spans[-1][1] if spans else self._next
-        if size_of(self._again + self._claim) < 0.75 * self._num_wanted():
-            self._deal()
+        self._next_block = spans[-1][1] if spans else self._next_block
+        if size_of(self._to_reread + self._claim) < 0.75 * self._num_wanted():
+            self._assign()
 
     def heard(self, sender: PeerId) -> None:
         """Takes in the sender's report, and gives up blocks to which it has a better claim."""
         member = self._node.membership.members.get(sender)
-        if not (member and (heartbeat := member.heartbeat) and self._node.cooled_down(sender)):
+        heartbeat = member.heartbeat if member else None
+        if not heartbeat or not self._node.cooled_down(sender):
             return
-        before = self._others.pop(sender, None)
+        before = self._reports.pop(sender, None)
         if before and before[0] != heartbeat.incarnation:
             self._take_over(sender, before[1])
-        if (reading := heartbeat.reading) is None:
+        reading = heartbeat.reading
+        if reading is None:
             return
-        self._others[sender] = heartbeat.incarnation, reading
-        if len(self._others) > SAMPLE_MAX:
-            del self._others[next(iter(self._others))]
+        self._reports[sender] = heartbeat.incarnation, reading
+        if len(self._reports) > SAMPLE_MAX:
+            del self._reports[next(iter(self._reports))]
         for span in [*self._credible(reading.read), *self._credible(reading.unmerged)]:
             self._read.add(span)
         self._read.limit(SPANS_MAX)
         claimed = Spans(self._credible(reading.claim) if sender < self._node.me else ())
-        if (claim := claimed.outside(self._read.outside(self._claim))) != self._claim:
+        claim = claimed.outside(self._read.outside(self._claim))
+        if claim != self._claim:
             self._claim = claim
-            self._deal()
+            self._assign()
 
     def beat(self) -> None:
         """Updates our claim and our report, `node.reading`. Call it once per heartbeat period."""
         node = self._node
-        for peer, (_, reading) in list(self._others.items()):
+        for peer, (_, reading) in list(self._reports.items()):
             if self._is_gone(peer):
-                del self._others[peer]
+                del self._reports[peer]
                 self._take_over(peer, reading)
         if node.learner_alive:
             size = size_of(self._unmerged)
             self._unmerged = sliced(self._unmerged, size - self._num_pending(), size)
         self._read.limit(SPANS_MAX)
-        self._deal()
+        self._assign()
         self._report()
         self._news.appendleft(Spans())
 
-    def _deal(self, is_starting: bool = False) -> None:
+    def _assign(self, is_starting: bool = False) -> None:
         """Resizes our claim, and sends the learner its assignment if that has changed."""
-        node, taken = self._node, Spans(self._read)
-        if (node.learner_alive or is_starting) and not node.is_ending:
-            for peer, (_, reading) in self._others.items():
-                for span in self._credible(reading.claim) if node.is_alive(peer) else ():
-                    taken.add(span)
-            self._fit_claim(taken, self._num_wanted() - size_of(self._again))
-            # The free blocks after the claim serve a batch that has grown all at once.
-            after = self._claim[-1][1]
-            spare = [gap for gap in taken.gaps((after, after + SHARD_BLOCKS)) if gap[0] == after]
-            if (spans := joined([*self._again, *self._claim, *spare])) != self._dealt:
-                self._dealt = spans
-                node.do(DealBlocks(tuple(spans)))
-        else:
+        node = self._node
+        if not (node.learner_alive or is_starting) or node.is_ending:
             self._claim = []
+            return
+        taken = Spans(self._read)
+        for peer, (_, reading) in self._reports.items():
+            if node.is_alive(peer):
+                for span in self._credible(reading.claim):
+                    taken.add(span)
+        self._fit_claim(taken, self._num_wanted() - size_of(self._to_reread))
+        # The learner also gets the free blocks after the claim, in case its batch suddenly grows.
+        after = self._claim[-1][1]
+        spare = [gap for gap in taken.gaps((after, after + SHARD_BLOCKS)) if gap[0] == after]
+        spans = joined([*self._to_reread, *self._claim, *spare])
+        if spans != self._assigned:
+            self._assigned = spans
+            node.do(DealBlocks(tuple(spans)))
 
     def _fit_claim(self, taken: Spans, num_wanted: int) -> None:
         """Grows our claim to `num_wanted` blocks, or cuts it to twice that. Adds it to `taken`."""
@@ -168,7 +178,8 @@ class Dealer:
         for span in self._claim:
             taken.add(span)
         while len(self._claim) < OWN_SPANS_MAX:
-            if (missing := num_wanted - size_of(self._claim)) <= 0:
+            missing = num_wanted - size_of(self._claim)
+            if missing <= 0:
                 break
             start, stop = self._free_place(taken, missing)
             span = start, min(stop, start + missing)
@@ -177,15 +188,17 @@ class Dealer:
 
     def _free_place(self, taken: Spans, num_blocks: int) -> Span:
         """Returns free blocks of the earliest epoch that has some, preferably after ours."""
-        epoch_blocks, rng = self._deck.epoch_blocks, self._node.rng
+        epoch_blocks = self._deck.epoch_blocks
+        rng = self._node.rng
         first = taken[0][1] if taken and taken[0][0] == 0 else 0
         start = first - first % epoch_blocks
         gaps = taken.gaps((start, start + epoch_blocks))
-        after = self._claim[-1][1] if self._claim else self._next
+        after = self._claim[-1][1] if self._claim else self._next_block
         if after is None:
             start += self._deck.first_shard * SHARD_BLOCKS
             gaps = taken.gaps((start, start + SHARD_BLOCKS)) or gaps
-        if ahead := [gap for gap in gaps if gap[0] == after]:
+        ahead = [gap for gap in gaps if gap[0] == after]
+        if ahead:
             return ahead[0]
         [(start, stop)] = rng.choices(gaps, [stop - start for start, stop in gaps])
         if stop - start < 2 * num_blocks:
@@ -199,8 +212,11 @@ class Dealer:
         leaves no hole. One random span is added, for newcomers and for members that do not hear its
         reader directly.
         """
-        node, read, most = self._node, self._read, READING_SPANS_MAX
-        claim, unmerged = [] if self._next is None else self._claim[:most], self._unmerged[-most:]
+        node = self._node
+        read = self._read
+        most = READING_SPANS_MAX
+        claim = [] if self._next_block is None else self._claim[:most]
+        unmerged = self._unmerged[-most:]
         news = [read.around(start) for spans in self._news for start, _ in spans]
         some = [read[node.rng.randrange(len(read))]] if read else []
         told = list(dict.fromkeys(news + some))[:most]
@@ -212,16 +228,17 @@ class Dealer:
         speeds.pop(leaver, None)
         if not speeds.get(self._node.me):
             return
-        lost = self._dealt_again.outside(Spans(self._credible(reading.unmerged)))
+        lost = self._reassigned.outside(Spans(self._credible(reading.unmerged)))
         for span in lost:
-            self._dealt_again.add(span)
-        self._dealt_again.limit(SPANS_MAX)
+            self._reassigned.add(span)
+        self._reassigned.limit(SPANS_MAX)
         peers = sorted(speeds)
         borders = list(accumulate((speeds[peer] for peer in peers), initial=0.0))
-        i, size = peers.index(self._node.me), size_of(lost)
+        i = peers.index(self._node.me)
+        size = size_of(lost)
         first, last = (round(size * (border / borders[-1])) for border in borders[i : i + 2])
         ours = Spans(self._begun).outside(sliced(lost, first, last))
-        self._again = [*self._again, *ours][:OWN_SPANS_MAX]
+        self._to_reread = [*self._to_reread, *ours][:OWN_SPANS_MAX]
 
     def _is_gone(self, peer: PeerId) -> bool:
         membership = self._node.membership
@@ -239,7 +256,9 @@ class Dealer:
 
     def _num_wanted(self) -> int:
         """Returns how many blocks the learner should have ahead of it."""
-        node, deck, speeds = self._node, self._deck, self._speeds()
+        node = self._node
+        deck = self._deck
+        speeds = self._speeds()
         share = speeds[node.me] / (sum(speeds.values()) or 1.0)
         in_time = deck.blocks_of(speeds[node.me] * AHEAD_S * node.membership.slowness)
         in_epoch = round(AHEAD_EPOCHS_MAX * share * deck.epoch_blocks)
@@ -256,4 +275,4 @@ class Dealer:
         node = self._node
         heard = node.membership.ready(node.now)
         speeds = {m.peer: h.tokens_per_s for m, h in heard if h.reading and h.reading.claim}
-        return speeds | {node.me: 0.0 if self._next is None else node.tokens_per_s}
+        return speeds | {node.me: 0.0 if self._next_block is None else node.tokens_per_s}

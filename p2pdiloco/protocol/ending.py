@@ -135,7 +135,7 @@ class Ending:
         node = self.node
         self.partners.beat()
         has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
-        if has_slept and not self.is_finished:  # nobody could be heard, so the waits begin anew
+        if has_slept and not self.is_finished:  # Nobody could be heard, so the waits start again.
             self._drained_at = node.now
         self._beat_at = node.now
         if not node.is_ending:
@@ -185,17 +185,19 @@ class Ending:
         """Compares our model with the other nodes', and finishes when no reason to wait is left."""
         node = self.node
         heads = self.node.heads
-        witnesses = self._witnesses()
+        compared = self._heartbeats_to_compare()
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
-        agreeing = [h for h in witnesses if h.is_drained and h.heads == heads]
+        agreeing = [h for h in compared if h.is_drained and h.heads == heads]
         if agreeing:
             node.end.agreed = [head.digest for head in heads]
         if not all(map(node.shares_machine, agreeing)):
             node.end.confirmed = node.end.agreed
         self.awaited = []
-        if node.config.is_observer:  # one that has no learner to check our model waits for the seal
-            witnesses = [h for h in witnesses if h.ready or h.is_drained or not h.is_checking]
-        behind = len(witnesses) - len(agreeing) + (0 if node.end.sealed_by else self._num_unheard())
+        if node.config.is_observer:
+            # A member that has no learner to check our model is itself waiting for our seal.
+            compared = [h for h in compared if h.ready or h.is_drained or not h.is_checking]
+        num_unheard = 0 if node.end.sealed_by else self._num_unheard()
+        behind = len(compared) - len(agreeing) + num_unheard
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
             self.explanation = f"waiting for {behind} of the other nodes to confirm this model"
@@ -260,7 +262,7 @@ class Ending:
         if self.node.config.is_observer and self.is_final:
             self.node.end.sealed_by = self.node.me
 
-    def _witnesses(self) -> list[Heartbeat]:
+    def _heartbeats_to_compare(self) -> list[Heartbeat]:
         """Returns the heartbeats of the recently heard members with which we compare our model.
 
         A member that leaves is not replaced by another, because in a large swarm the older

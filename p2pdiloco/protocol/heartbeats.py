@@ -24,7 +24,7 @@ class Heartbeats:
         self._subscribers = subscribers
         self._heads = [NO_HEAD] * len(state.registers)
         self._sequence = 0
-        self._rests_until: dict[PeerId, float] = {}
+        self._skipped_until: dict[PeerId, float] = {}
         """For each peer on a slow link, the time until which its heartbeats are skipped."""
 
     @property
@@ -33,16 +33,18 @@ class Heartbeats:
 
     def broadcast(self) -> None:
         """Sends this period's heartbeat, and sets the deadline for the next."""
-        state, membership = self.state, self.state.membership
+        state = self.state
+        membership = self.state.membership
         self.deadline = state.now + membership.heartbeat_s
         message = self._build()
         audience = membership.audience(state.now, state.rng)
         subscribers = dict.fromkeys(self._subscribers())
-        self._review_rests()
+        self._review_skipping()
         for peer in audience:
-            if peer in subscribers or peer not in self._rests_until:
+            if peer in subscribers or peer not in self._skipped_until:
                 self._send(peer, message)
-        if stranger := membership.take_unmet_peer():
+        stranger = membership.take_unmet_peer()
+        if stranger:
             state.send(stranger, message)
         report = self._without_sightings(message)
         for peer in subscribers:
@@ -58,7 +60,8 @@ class Heartbeats:
         num = len(self.state.registers)
         if heartbeat.run_id != self.state.config.run_id:
             raise PeerError("it takes part in another run")
-        if heartbeat.protocol_version != (ours := self.state.config.protocol_version):
+        ours = self.state.config.protocol_version
+        if heartbeat.protocol_version != ours:
             raise PeerError(
                 f"it speaks protocol {heartbeat.protocol_version}, this node {ours}; "
                 f"update the older one"
@@ -68,31 +71,35 @@ class Heartbeats:
 
     def receive(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
         """Updates the membership, and returns whether the heartbeat was new."""
-        state, is_newcomer = self.state, self._is_newcomer(sender, heartbeat)
+        state = self.state
+        is_newcomer = self._is_newcomer(sender, heartbeat)
         is_new = state.membership.heard(sender, heartbeat, state.now)
         if is_new and is_newcomer and (state.ready or state.config.is_observer):
             state.send(sender, self._build())
         return is_new
 
-    def _review_rests(self) -> None:
+    def _review_skipping(self) -> None:
         """Decides whether heartbeats may be skipped at present, and ends the expired skips."""
-        state, membership = self.state, self.state.membership
+        state = self.state
+        membership = self.state.membership
         is_stretched = state.config.features.saves_bandwidth and membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
         is_steady = (state.ready or state.config.is_observer) and not state.is_ending
-        rests = self._rests_until.items() if is_stretched and is_steady else ()
-        self._rests_until = {peer: until for peer, until in rests if until > state.now}
+        skipped = self._skipped_until.items() if is_stretched and is_steady else ()
+        self._skipped_until = {peer: until for peer, until in skipped if until > state.now}
 
     def _send(self, peer: PeerId, message: Heartbeat) -> None:
         """Sends a heartbeat, and decides how many of the following ones this peer does without.
 
         That number follows from the uplink in this very message, as the peer's timeout for us does.
         """
-        state, membership = self.state, self.state.membership
+        state = self.state
+        membership = self.state.membership
         state.send(peer, message)
         member = membership.members.get(peer)
-        if member and (stretch := membership.stretch(member.uplink_mb_s)) > 1:
-            self._rests_until[peer] = state.now + (stretch - 0.5) * membership.heartbeat_s
+        stretch = membership.stretch(member.uplink_mb_s) if member else 1
+        if stretch > 1:
+            self._skipped_until[peer] = state.now + (stretch - 0.5) * membership.heartbeat_s
 
     def _is_newcomer(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
         """Returns whether this is the first heartbeat of a node that still lacks a fragment.
@@ -111,7 +118,8 @@ class Heartbeats:
         return replace(message, sightings=()) if is_large else message
 
     def _build(self) -> Heartbeat:
-        state, log = self.state, self.state.orders
+        state = self.state
+        log = self.state.orders
         self._sequence += 1
         return Heartbeat(
             run_id=state.config.run_id,
@@ -156,8 +164,10 @@ class Heartbeats:
 
         An unchanged `Head` object is reused, because receivers keep it.
         """
-        kept, chain = self._heads[register.index], register.chain
-        if checked := self.state.trial.heads.get(register.index):
+        kept = self._heads[register.index]
+        chain = register.chain
+        checked = self.state.trial.heads.get(register.index)
+        if checked:
             return checked
         if chain and (kept.version, kept.digest) != (chain.version, chain.digest):
             kept = head_of(chain)

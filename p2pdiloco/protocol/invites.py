@@ -38,14 +38,17 @@ def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bo
 
 def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
     """Records the credentials of unknown keys. They may be old, so they replace no known one."""
-    for credential in credentials if node.config.by_invite else ():
+    if not node.config.by_invite:
+        return
+    for credential in credentials:
         if credential.peer != node.me and credential.peer not in node.credentials:
             _keep(node, credential)
 
 
 def learn_maker(node: CoreState, record: Record) -> None:
     """Verifies and records the credential that a record shows for its synchronizer."""
-    config, verify = node.config, node.signer.verify_with_key
+    config = node.config
+    verify = node.signer.verify_with_key
     shown = (each for each in record.credentials[:1] if each.peer == record.synchronizer)
     discovered(node, [c for c in shown if is_signed(c, config.run_id, config.owner, verify)])
 

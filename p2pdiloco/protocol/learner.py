@@ -36,7 +36,8 @@ def steps_done(node: CoreState, event: events.StepsDone) -> None:
 
 def learner_started(node: CoreState) -> None:
     """Gives a new learner its settings, and every fragment that is ready."""
-    node.learner_alive, node.learner.steering = True, SteerLearner(1.0, node.config.batch_steps)
+    node.learner_alive = True
+    node.learner.steering = SteerLearner(1.0, node.config.batch_steps)
     if node.pauses_learner:
         node.do(PauseLearner(True))
     if node.learner.amendment != Amendment():
@@ -110,21 +111,28 @@ def scoring_changed(node: CoreState, is_scoring: bool) -> None:
     evaluations. After an evaluation they wait for as long again, so that the learner can join the
     overdue rounds.
     """
-    learner, config = node.learner, node.config
+    learner = node.learner
+    config = node.config
     if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
         return
     if is_scoring and learner.scoring_since is None:
-        learner.scoring_since, learner.excused_until = node.now, inf
+        learner.scoring_since = node.now
+        learner.excused_until = inf
     elif not is_scoring and learner.scoring_since is not None:
         learner.excused_until = node.now + (node.now - learner.scoring_since)
-        learner.scoring_since, node.standstill.active_at = None, node.now
+        learner.scoring_since = None
+        node.standstill.active_at = node.now
 
 
 def mark_stopped(node: CoreState, reason: str) -> None:
     """Resets what the node knows about its learner, after that process has ended."""
-    node.learner_alive, node.step_s, node.tokens_per_s = False, 0.0, 0.0
-    node.learner.batches_tag, node.learner.at_loop_end = 0, None
-    node.learner.scoring_since, node.learner.excused_until = None, -inf
+    node.learner_alive = False
+    node.step_s = 0.0
+    node.tokens_per_s = 0.0
+    node.learner.batches_tag = 0
+    node.learner.at_loop_end = None
+    node.learner.scoring_since = None
+    node.learner.excused_until = -inf
     node.note(f"the learner stopped: {reason}")
 
 
@@ -136,13 +144,18 @@ def final_totals(node: CoreState) -> Totals:
     """
     ledger = node.ledger
     for register in node.registers:
-        chain, installed = register.chain, register.installed
+        chain = register.chain
+        installed = register.installed
         record = chain.record(installed + 1) if chain and installed is not None else None
-        if record and not node.config.gossip and (merged := record.counted_tokens_of(node.me)):
-            ledger = deepcopy(ledger) if ledger is node.ledger else ledger
-            at = register.index, record.version
-            ledger.settle(*at, merged=0, offered=0, kind="lost", reason=AFTER_END)
-            ledger.revise(*at, merged)
+        if not record or node.config.gossip:
+            continue
+        merged = record.counted_tokens_of(node.me)
+        if merged:
+            if ledger is node.ledger:
+                ledger = deepcopy(ledger)
+            p = register.index
+            ledger.settle(p, record.version, merged=0, offered=0, kind="lost", reason=AFTER_END)
+            ledger.revise(p, record.version, merged)
     return ledger.totals([r.index for r in node.registers if r.installed == r.version])
 
 

@@ -82,7 +82,7 @@ class Settlement:
             taken = min(max(change, 0), self.fates[fate])
             self.fates[fate] -= taken
             change -= taken
-        self.fates += Counter()
+        self.fates += Counter()  # This drops the entries that have fallen to zero.
         return grown
 
     def _put(self, kind: str, reason: str, tokens: int) -> None:
@@ -128,7 +128,7 @@ class Ledger:
         """`_recent` as plain data."""
         self._old = Settlement()
         """The sum of all folded settlements."""
-        self._forgotten = [0] * num_fragments
+        self._folded_until = [0] * num_fragments
         """For each fragment, the newest version whose settlement has been folded into `_old`."""
         self._marks: list[list[tuple[int, int]]] = [[] for _ in range(num_fragments)]
         """Each fragment's marks, oldest first: a version, and the merged tokens folded up to it."""
@@ -153,7 +153,8 @@ class Ledger:
 
         The tokens were trained on `version - 1`. `Settlement.add` explains the other arguments.
         """
-        tokens, self.pending[fragment] = self.pending[fragment] - kept, kept
+        tokens = self.pending[fragment] - kept
+        self.pending[fragment] = kept
         settlement = self._withdraw(fragment, version)
         already = settlement.merged
         settlement.add(tokens, min(max(merged - already, 0), tokens), offered, kind, reason)
@@ -166,7 +167,7 @@ class Ledger:
         If we never settled that many, the others were trained between the last save and a crash.
         """
         known = self._recent[fragment].get(version)
-        if known is None and (not merged or version <= self._forgotten[fragment]):
+        if known is None and (not merged or version <= self._folded_until[fragment]):
             return
         if known is None or merged != known.merged:
             settlement = self._withdraw(fragment, version)
@@ -175,7 +176,8 @@ class Ledger:
 
     def carry(self, fragment: int, version: int) -> None:
         """Moves all pending tokens into this node's state of `version`, which nobody else has."""
-        carried, tokens = self.carried[fragment], self.pending[fragment]
+        carried = self.carried[fragment]
+        tokens = self.pending[fragment]
         self.pending[fragment] = 0
         if tokens:
             carried[version] = carried.get(version, 0) + tokens
@@ -204,10 +206,10 @@ class Ledger:
         interpolated between two marks.
         """
         self.lose_after(fragment, version, BRANCH)
-        if version >= self._forgotten[fragment]:
+        if version >= self._folded_until[fragment]:
             return
         staying = _interpolated(self._marks[fragment], version)
-        while self._recent[fragment]:  # they would crowd out the lower versions to come
+        while self._recent[fragment]:  # They would crowd out the lower versions that follow.
             self._fold_oldest(fragment)
         marks = self._marks[fragment]
         lost = min(marks[-1][1] - staying, self._old.merged) if marks else 0
@@ -215,7 +217,7 @@ class Ledger:
         self._merged -= lost
         self._fates += {("lost", BRANCH): lost}
         marks[:] = [*(mark for mark in marks if mark[0] < version), (version, staying)]
-        self._forgotten[fragment] = version
+        self._folded_until[fragment] = version
 
     def lose_carried(self, fragment: int, version: int, reason: str) -> None:
         """Counts the tokens that are carried in later versions as lost."""
@@ -250,14 +252,16 @@ class Ledger:
         """Puts a settlement into the sums, and folds the oldest ones if there are too many."""
         self._merged += settlement.merged
         self._fates += settlement.fates
-        recent, saved = self._recent[fragment], self._saved[fragment]
-        recent[version], saved[str(version)] = settlement, _saved(settlement)
+        recent = self._recent[fragment]
+        saved = self._saved[fragment]
+        recent[version] = settlement
+        saved[str(version)] = _saved(settlement)
         while len(recent) > RECORDS_KEPT:
             self._fold_oldest(fragment)
 
     def _fold_oldest(self, fragment: int) -> None:
         """Adds the fragment's oldest settlement to `_old`, and moves or adds a mark for it."""
-        oldest = self._forgotten[fragment] = min(self._recent[fragment])
+        oldest = self._folded_until[fragment] = min(self._recent[fragment])
         old = self._recent[fragment].pop(oldest)
         del self._saved[fragment][str(oldest)]
         self._old.tokens += old.tokens
@@ -286,7 +290,7 @@ class Ledger:
             "processed": self._processed,
             "pending": list(self.pending),
             "carried": [{str(v): n for v, n in each.items()} for each in self.carried],
-            "forgotten": list(self._forgotten),
+            "forgotten": list(self._folded_until),
             "marks": [[number for mark in each for number in mark] for each in self._marks],
             "old": _saved(self._old),
             "recent": [dict(saved) for saved in self._saved],
@@ -302,11 +306,12 @@ class Ledger:
             {int(version): int(tokens) for version, tokens in each.items()}
             for each in saved["carried"]
         ]
-        ledger._forgotten = [int(version) for version in saved["forgotten"]]
+        ledger._folded_until = [int(version) for version in saved["forgotten"]]
         for fragment, flat in enumerate(saved.get("marks", ())[: len(ledger.pending)]):
             ledger._marks[fragment] = list(zip(*[map(int, flat)] * 2, strict=True))
         ledger._old = _loaded(saved["old"])
-        ledger._merged, ledger._fates = ledger._old.merged, Counter(ledger._old.fates)
+        ledger._merged = ledger._old.merged
+        ledger._fates = Counter(ledger._old.fates)
         for fragment, recent in enumerate(saved["recent"]):
             for version, settlement in recent.items():
                 ledger._deposit(fragment, int(version), _loaded(settlement))

@@ -240,9 +240,14 @@ class Record:
     @property
     def subject(self) -> Subject:
         """What the contributors to this merge have signed."""
-        tokens = self.tokens_total - self.tokens, self.tokens_attested
         return Subject(
-            self.fragment, self.version, self.parent, self.epoch, *tokens, self.synchronizer
+            fragment=self.fragment,
+            version=self.version,
+            parent=self.parent,
+            epoch=self.epoch,
+            tokens_total=self.tokens_total - self.tokens,
+            tokens_attested=self.tokens_attested,
+            synchronizer=self.synchronizer,
         )
 
     @property
@@ -266,8 +271,9 @@ class Record:
         if not self.discounted:
             return self.tokens_of(peer)
         claims = [num for group in self.groups for num in group.claims]
-        claims, left = sorted(claims or (part.tokens for part in self.contributors)), self.tokens
-        while claims[1:] and claims[0] * len(claims) <= left:
+        claims = sorted(claims or (part.tokens for part in self.contributors))
+        left = self.tokens
+        while len(claims) > 1 and claims[0] * len(claims) <= left:
             left -= claims.pop(0)
         return min(self.tokens_of(peer), left // len(claims))
 
@@ -414,7 +420,8 @@ class Chain:
         self.records.append(record)
         if len(self.records) > RECORDS_KEPT:
             first = self.records.pop(0)
-            self.base, self.base_digest = first.version, first.digest
+            self.base = first.version
+            self.base_digest = first.digest
 
     def common_version(self, records: Sequence[Record]) -> int | None:
         """Returns the newest version on which this chain and the contiguous `records` agree."""

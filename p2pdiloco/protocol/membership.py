@@ -25,12 +25,10 @@ SUSPECT_MIN_S = 3.0
 """The shortest timeout. Three lost heartbeats in a row are bad luck on a home link, not a death."""
 SUSPECT_MAX_S = 15.0
 """The longest timeout in such a swarm, however irregular a member's news are."""
-BRISK_MB_S, STRETCH_MAX = 0.048, 3
-"""Heartbeats to four peers, with their answers, take 3 % of this uplink.
-
-Between a slower node and its peers they are up to this many times rarer, and the timeouts as much
-longer.
-"""
+BRISK_MB_S = 0.048
+"""Below this uplink, heartbeats are spaced out. Four of them and their answers take 3 % of it."""
+STRETCH_MAX = 3
+"""On a slow uplink, heartbeats are at most this many times rarer, and timeouts as much longer."""
 UNHURRIED_MEMBERS = 16
 """Beyond this many members, heartbeat periods and timeouts grow as the square root of the size.
 
@@ -38,11 +36,10 @@ The period is 8 s with 1,000 members. That splits the cost of growth between slo
 detection and more traffic. Merges take minutes in such a swarm, and only a synchronizer is ever
 waited for.
 """
-BRISK_TRIP_S, LAG_TRIPS = 1.0, 4
-"""Above this round trip, periods and timeouts grow in proportion.
-
-An answer is awaited for this many round trips, since a lost packet holds up all behind it.
-"""
+BRISK_TRIP_S = 1.0
+"""Above this round-trip time, heartbeat periods and timeouts grow in proportion to it."""
+LAG_TRIPS = 4
+"""An answer is awaited for this many round trips, because a lost packet delays all later ones."""
 SIGHTINGS_MIN = 16
 """A heartbeat names all members up to this many, and a quarter of them beyond.
 
@@ -116,8 +113,11 @@ class Member:
             self.deviation_s += 0.25 * (abs(gap - self.interval_s) - self.deviation_s)
             self.interval_s += 0.125 * (gap - self.interval_s)
         self.left = self.left and news.incarnation == known
-        self.incarnation, self.sequence, self.last_news = news.incarnation, news.sequence, now
-        self.ready, self.uplink_mb_s = news.ready, news.uplink_mb_s
+        self.incarnation = news.incarnation
+        self.sequence = news.sequence
+        self.last_news = now
+        self.ready = news.ready
+        self.uplink_mb_s = news.uplink_mb_s
         patience_s = self.interval_s + 4 * self.deviation_s
         if patience_s < SUSPECT_MIN_S * slowness:
             patience_s = SUSPECT_MIN_S * slowness
@@ -143,7 +143,7 @@ class Membership:
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
     """The members whose candidacy may have changed. The strategy clears it."""
-    _voices: dict[PeerId, Member] = field(default_factory=dict)
+    _heard_directly: dict[PeerId, Member] = field(default_factory=dict)
     """The members that sent a direct heartbeat; the newest comes last."""
     trusts_hearsay: bool = True
     """Whether a sighting can add a member. If not, it must speak to us or be discovered first."""
@@ -181,9 +181,10 @@ class Membership:
             return False
         slowness = self.slowness
         self._news(member, heartbeat, last.incarnation if last else -1, now, slowness)
-        member.heartbeat, member.heard_at = replace(heartbeat, sightings=()), now
-        self._voices.pop(peer, None)
-        self._voices[peer] = member
+        member.heartbeat = replace(heartbeat, sightings=())
+        member.heard_at = now
+        self._heard_directly.pop(peer, None)
+        self._heard_directly[peer] = member
         self._overheard(heartbeat.sightings, now, slowness)
         return True
 
@@ -210,13 +211,14 @@ class Membership:
         self, member: Member, news: Heartbeat | Sighting, known: int, now: float, slowness: float
     ) -> None:
         """Records news of a member, and moves the member to the end of `members`."""
-        ready, left, uplink_mb_s = member.ready, member.left, member.uplink_mb_s
+        was_ready = member.ready
+        had_left = member.left
+        old_mb_s = member.uplink_mb_s
         member.news(news, known, now, slowness * self.stretch(news.uplink_mb_s))
-        noise = uplink_mb_s == member.uplink_mb_s or (
-            weight(uplink_mb_s) == weight(member.uplink_mb_s)
-        )
-        if ready != member.ready or left != member.left or not noise:
-            self._changes(member.peer)
+        new_mb_s = member.uplink_mb_s
+        has_new_weight = old_mb_s != new_mb_s and weight(old_mb_s) != weight(new_mb_s)
+        if was_ready != member.ready or had_left != member.left or has_new_weight:
+            self._mark_changed(member.peer)
         del self.members[member.peer]
         self.members[member.peer] = member
 
@@ -226,14 +228,16 @@ class Membership:
         A large swarm waits for discovery instead. Otherwise all its members would contact each
         newcomer at once.
         """
-        peer, self._unmet_peer = self._unmet_peer, None
+        peer = self._unmet_peer
+        self._unmet_peer = None
         return peer if len(self.members) < SAMPLE_MAX else None
 
     def left(self, peer: PeerId) -> None:
         """Records that the peer has announced that it is leaving."""
-        if member := self.members.get(peer):
+        member = self.members.get(peer)
+        if member:
             if not member.left:
-                self._changes(peer)
+                self._mark_changed(peer)
             member.left = True
 
     def forget(self, now: float) -> None:
@@ -245,7 +249,7 @@ class Membership:
         for member in list(self._silent_for(SUSPECT_MAX_S * self.slowness, now)):
             if member.ready and now > member.alive_until:
                 member.ready = False
-                self._changes(member.peer)
+                self._mark_changed(member.peer)
         for member in list(self._silent_for(FORGET_S, now)):
             self.drop(member.peer)
 
@@ -262,15 +266,15 @@ class Membership:
 
     def drop(self, peer: PeerId) -> None:
         if self.members.pop(peer).ready:
-            self._changes(peer)
-        self._voices.pop(peer, None)
+            self._mark_changed(peer)
+        self._heard_directly.pop(peer, None)
 
     def reconsider(self, peer: PeerId) -> None:
         """Marks the peer's candidacy as changed, so that elections are updated."""
         if peer in self.members:
-            self._changes(peer)
+            self._mark_changed(peer)
 
-    def _changes(self, peer: PeerId) -> None:
+    def _mark_changed(self, peer: PeerId) -> None:
         self.revision += 1
         self.changed[peer] = None
 
@@ -325,8 +329,9 @@ class Membership:
     ) -> list[tuple[Member, Heartbeat]]:
         """Returns live members with their last direct heartbeat, the newest first."""
         heard: list[tuple[Member, Heartbeat]] = []
-        counted, member_of = set(), self.member_of
-        for member in reversed(self._voices.values()):
+        counted = set()
+        member_of = self.member_of
+        for member in reversed(self._heard_directly.values()):
             if member.heartbeat and member.alive_until >= now and not member.left:
                 heard.append((member, member.heartbeat))
                 counted.add(member_of(member.peer) if member_of else member.peer)
@@ -336,7 +341,7 @@ class Membership:
 
     def last_heard(self, num: int) -> list[Member]:
         """Returns the senders of the newest direct heartbeats, whether or not they still live."""
-        return list(islice(reversed(self._voices.values()), num))
+        return list(islice(reversed(self._heard_directly.values()), num))
 
     def ready(self, now: float, at_most: int = SAMPLE_MAX) -> list[tuple[Member, Heartbeat]]:
         """Returns those of `recent_heartbeats` that can contribute."""
@@ -350,7 +355,7 @@ class Membership:
 
     def audience(self, now: float, rng: random.Random) -> list[PeerId]:
         """Picks a heartbeat's recipients: all or a few live members, and up to two silent ones."""
-        members = self._some(LOOK_MAX, rng)
+        members = self._sample(LOOK_MAX, rng)
         alive = [m.peer for m in members if m.alive(now)]
         silent = [
             m.peer
@@ -360,7 +365,7 @@ class Membership:
         chosen = alive if len(alive) <= ALL_TO_ALL_MAX else rng.sample(alive, FANOUT)
         return chosen + rng.sample(silent, min(2, len(silent)))
 
-    def _some(self, num: int, rng: random.Random) -> list[Member]:
+    def _sample(self, num: int, rng: random.Random) -> list[Member]:
         """Returns all members, or a sample in a large swarm, sorted."""
         names = list(self.members)
         return [self.members[peer] for peer in sorted(_drawn(names, num, rng))]
@@ -371,7 +376,8 @@ class Membership:
         They name all live members. In a large swarm, they name those with the newest news, and as
         many again that are drawn at random.
         """
-        members, num = self.members, len(self.members)
+        members = self.members
+        num = len(self.members)
         drawn: list[PeerId] = []
         if num > SIGHTINGS_MIN:
             num = max(SIGHTINGS_MIN, min(num // FANOUT, SIGHTINGS_MAX)) // 2

@@ -34,9 +34,11 @@ NORM_HEADROOM_FIRST = 64.0
 """Replaces `NORM_HEADROOM` after the first merge, which may hold just one step of the warm-up."""
 NORM_HEADROOM_DENSE = 8.0
 """A dense last merge holds all that sparse merges left out, and gets this multiple of the limit."""
-NORM_FALL, NORM_RISE = 0.8, 2.0
+NORM_FALL = 0.8
+NORM_RISE = 2.0
 """From one merge to the next, the limit changes by a factor between these."""
-NORM_LIMIT_MIN, NORM_LIMIT_MAX = 1e-3, 1e30
+NORM_LIMIT_MIN = 1e-3
+NORM_LIMIT_MAX = 1e30
 
 
 def subject_of(record: Record) -> str:
@@ -130,8 +132,8 @@ def norm_limit_after(
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    keeps = config and config.rolls_out and config.features.zero_keeps_norm_limit
-    limit = before if keeps and not parent.norm else next_norm_limit(parent.norm, before)
+    keeps_at_zero = config and config.rolls_out and config.features.zero_keeps_norm_limit
+    limit = before if keeps_at_zero and not parent.norm else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
 
@@ -183,7 +185,8 @@ def _planned_steps(num_parts: int, config: NodeConfig) -> int:
     """
     if not config.features.counts_planned_steps:
         return 0
-    steps, end = num_parts * PLANNED_STEPS_MAX, config.end_tokens
+    steps = num_parts * PLANNED_STEPS_MAX
+    end = config.end_tokens
     return min(steps, end // (MERGES_MIN * config.step_tokens_max)) if end else steps
 
 

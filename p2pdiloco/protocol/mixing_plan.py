@@ -53,5 +53,5 @@ class GossipPlan:
 
     def blocks(self, fragment: int) -> Topology | None:
         """Returns the fragment's blocking mix, if it has one."""
-        has = self.mix2_fragments is None or fragment in self.mix2_fragments
-        return self.mix2 if has else None
+        has_mix2 = self.mix2_fragments is None or fragment in self.mix2_fragments
+        return self.mix2 if has_mix2 else None

@@ -34,7 +34,8 @@ _BARE_ID = re.compile(r"(?<![\w/(…])(?:12D3KooW\w{36})?(\w{8})(?![\w/])")
 def checked_name(text: str) -> str:
     """Returns the name as other nodes will show it, or raises UserError with the reason."""
     name = _normalized(text)
-    if problem := _problem(name):
+    problem = _problem(name)
+    if problem:
         raise UserError(
             f"{text[:80]!r} cannot be a node's name: {problem}. A name has up to "
             f"{NAME_LENGTH_MAX} letters, digits, spaces and - _ . ' # + & @"

@@ -25,11 +25,12 @@ def take(node: CoreState, orders: Iterable[Order]) -> None:
 
 def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
     """Sends a peer the orders that its heartbeat shows it to lack."""
-    log, (length, checksum) = node.orders, message.orders or (0, 0)
+    log = node.orders
+    (length, checksum) = message.orders or (0, 0)
     if log is None or length > len(log.orders) or checksum == log.checksum or not log.orders:
         return
     missing = log.after(length, checksum)
-    if missing is None:  # there is no telling which it lacks
+    if missing is None:  # We cannot tell which orders it lacks, so we start at a random one.
         start = node.rng.randrange(len(log.orders))
         missing = log.orders[start:] + log.orders[:start]
     node.send(sender, _message(missing))
@@ -58,4 +59,5 @@ def _announce(node: CoreState, new: Sequence[Order]) -> None:
 def _message(orders: Sequence[Order]) -> Ordered:
     """Returns a message with as many of the orders as fit."""
     sizes = accumulate(len(order.pack()) for order in orders[:ORDERS_AT_ONCE])
-    return Ordered(tuple(orders[: max(1, sum(size <= ORDER_BYTES_MAX for size in sizes))]))
+    num_fitting = sum(size <= ORDER_BYTES_MAX for size in sizes)
+    return Ordered(tuple(orders[: max(1, num_fitting)]))

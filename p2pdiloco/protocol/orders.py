@@ -70,7 +70,9 @@ class Amendment:
 
     def end_instead_of(self, spec_end: int | None) -> int | None:
         """Returns the merged tokens after which the run ends, if it has an end."""
-        return spec_end if self.end_tokens is None else self.end_tokens or None
+        if self.end_tokens is None:
+            return spec_end
+        return self.end_tokens or None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +182,9 @@ class OrderLog:
         self.has_start = self.has_finish = False
         self.rollback: Order | None = None
         """The owner's newest rollback."""
-        self._run_id, self._owner, self._verify = run_id, owner, verify
+        self._run_id = run_id
+        self._owner = owner
+        self._verify = verify
         self._known: set[Order] = set()
         self._amendments: list[Order] = []
         self._members: dict[str, Order] = {}
@@ -213,10 +217,11 @@ class OrderLog:
 
     def revocation_of(self, peer: str, invite: str | None = None) -> Order | None:
         """Returns the order that bans this peer, by its key or by the `invite` that it shows."""
-        if order := self._members.get(peer):
+        order = self._members.get(peer)
+        if order:
             return order
-        closings = self._invites.get(invite, ()) if invite else ()
-        return next((order for order, kept in closings if fingerprint(peer) not in kept), None)
+        revocations = self._invites.get(invite, ()) if invite else ()
+        return next((each for each, kept in revocations if fingerprint(peer) not in kept), None)
 
     @property
     def amendment(self) -> Amendment:

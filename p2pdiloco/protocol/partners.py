@@ -37,7 +37,8 @@ class Partners:
 
         A member that has left stays a partner if it ended with another model than ours.
         """
-        node, known = self._node, self._known
+        node = self._node
+        known = self._known
         for member in reversed(node.membership.last_heard(PARTNERS_MAX)):
             known.pop(member.peer, None)
             beat = member.heartbeat

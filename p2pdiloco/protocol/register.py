@@ -55,8 +55,10 @@ class PendingCatchUp:
     @property
     def target(self) -> int:
         """The version at which the catch-up ends."""
+        if self.lineage:
+            return self.lineage[-1].version
         snapshot = self.catch_up.snapshot
-        return self.lineage[-1].version if self.lineage else (snapshot.version if snapshot else 0)
+        return snapshot.version if snapshot else 0
 
     @property
     def is_news(self) -> bool:

@@ -30,7 +30,8 @@ class Spans:
         """Adds a span. An empty or reversed one adds nothing."""
         start, stop = span
         if start < stop:
-            i, j = bisect_left(self._edges, start), bisect_right(self._edges, stop)
+            i = bisect_left(self._edges, start)
+            j = bisect_right(self._edges, stop)
             self._edges[i:j] = [start][i % 2 :] + [stop][j % 2 :]
 
     def around(self, number: int) -> Span:
@@ -42,7 +43,8 @@ class Spans:
         start, stop = span
         if start >= stop:
             return []
-        i, j = bisect_right(self._edges, start), bisect_left(self._edges, stop)
+        i = bisect_right(self._edges, start)
+        j = bisect_left(self._edges, stop)
         edges = [start][i % 2 :] + self._edges[i:j] + [stop][j % 2 :]
         return list(zip(edges[::2], edges[1::2], strict=True))
 
@@ -76,9 +78,12 @@ def sliced(spans: Iterable[Span], first: int, last: int) -> list[Span]:
     """Returns the slice [first:last] of the sequence of numbers. A negative bound counts as 0."""
     result = []
     for start, stop in spans:
-        if (low := start + max(first, 0)) < (high := min(stop, start + last)):
+        low = start + max(first, 0)
+        high = min(stop, start + last)
+        if low < high:
             result.append((low, high))
-        first, last = first - (stop - start), last - (stop - start)
+        first -= stop - start
+        last -= stop - start
     return result
 
 

@@ -8,8 +8,9 @@ due.
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.state import CoreState
 
-STILL_STEPS, STILL_MIN_S = 10, 5.0
-"""A learner stands still once it has finished no step for both of these."""
+STILL_STEPS = 10
+STILL_MIN_S = 5.0
+"""A learner is stalled once it has taken no step for this long, and for `STILL_STEPS` updates."""
 STILL_MIN_FIXED_S = 20.0
 """Replaces `STILL_MIN_S` with fixed rounds, so that an evaluation does not count as a stall.
 
@@ -30,10 +31,13 @@ def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     is_scoring = node.learner.scoring_since is not None
     if is_held or rests or is_scoring or _shows_life(node, event):
         node.standstill.active_at = node.now
-    was_still, node.standstill.is_stalled = node.standstill.is_stalled, _stands_still(node)
-    if node.standstill.is_stalled and not was_still:
-        node.standstill.step_s_before, node.step_s, node.tokens_per_s = node.step_s, 0.0, 0.0
-    elif was_still and not node.standstill.is_stalled and node.learner_alive:
+    was_stalled = node.standstill.is_stalled
+    node.standstill.is_stalled = _stands_still(node)
+    if node.standstill.is_stalled and not was_stalled:
+        node.standstill.step_s_before = node.step_s
+        node.step_s = 0.0
+        node.tokens_per_s = 0.0
+    elif was_stalled and not node.standstill.is_stalled and node.learner_alive:
         node.step_s = node.step_s or node.standstill.step_s_before
 
 

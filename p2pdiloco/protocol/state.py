@@ -26,7 +26,7 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger, Totals
 from p2pdiloco.protocol.lineage import Record, Signer
-from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Membership
+from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Member, Membership
 from p2pdiloco.protocol.orders import Amendment, Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
@@ -303,8 +303,8 @@ class CoreState:
     @property
     def has_whole_model(self) -> bool:
         """Whether every fragment is here, and none is being replaced."""
-        is_still = all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
-        return is_still and self.change is None
+        is_steady = all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
+        return is_steady and self.change is None
 
     def returns_to_fallback(self, fragment: int) -> bool:
         """Returns whether reloading the fragment from our disk takes the fallback, if any."""
@@ -339,7 +339,9 @@ class CoreState:
 
     def shares_machine(self, heartbeat: Heartbeat | None) -> bool:
         """Returns whether the sender runs on this machine, and so is offline whenever we are."""
-        return heartbeat is not None and 0 != heartbeat.machine == self.config.machine
+        if heartbeat is None or not heartbeat.machine:
+            return False
+        return heartbeat.machine == self.config.machine
 
     @property
     def is_beside_first_peer(self) -> bool:
@@ -400,11 +402,13 @@ class CoreState:
     @property
     def epoch(self) -> int:
         """The number of the rollback order under which merges are made; 0 before any."""
-        return order.number if (order := self.rollback) else 0
+        order = self.rollback
+        return order.number if order else 0
 
     def obeys(self, fragment: int, head: Head) -> bool:
         """Returns whether the owner's newest rollback allows a lineage with this head."""
-        if (order := self.rollback) is None:
+        order = self.rollback
+        if order is None:
             return not head.epoch
         return head.epoch == order.number or head.digest == targets_of(order)[fragment].digest
 
@@ -488,7 +492,7 @@ class CoreState:
             for member, heartbeat in self.membership.recent_heartbeats(self.now)
             if register.gains_from_head(heartbeat.heads[p])
             and self.obeys(p, heartbeat.heads[p])
-            and not (heartbeat.is_observer and self.config.gossip)  # its copy lags
+            and not (heartbeat.is_observer and self.config.gossip)  # An observer's copy lags.
             and self.may_follow(member.peer)
             and self.unhelpful.count(member.peer) < UNBELIEVED_AFTER
         ]
@@ -520,13 +524,15 @@ class CoreState:
     @property
     def num_learners(self) -> int:
         """The number of nodes that train or soon may, including us. This scans the whole view."""
-        donors = self.config.genesis_donors
-        return 1 + sum(
-            m.alive(self.now) and not m.heartbeat.is_observer
-            if m.heartbeat
-            else m.peer not in donors and (m.alive(self.now) or self.now < m.since + SUSPECT_MAX_S)
-            for m in self.membership.members.values()
-        )
+        return 1 + sum(map(self._may_train, self.membership.members.values()))
+
+    def _may_train(self, member: Member) -> bool:
+        if member.heartbeat:
+            return member.alive(self.now) and not member.heartbeat.is_observer
+        if member.peer in self.config.genesis_donors:
+            return False
+        is_just_discovered = self.now < member.since + SUSPECT_MAX_S
+        return member.alive(self.now) or is_just_discovered
 
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)
@@ -538,7 +544,8 @@ class CoreState:
     @property
     def least_steps(self) -> int:
         """The steps per update that suit our learner, or 1 until its cost has been measured."""
-        if (step_s := self.learner.net_step_s.value) is None:
+        step_s = self.learner.net_step_s.value
+        if step_s is None:
             return 1
         cost = UpdateCost(self.learner.overhead_s, step_s)
         members = self.plan.effective_members if self.plan else 1.0
@@ -590,23 +597,25 @@ class CoreState:
 
     def offset(self, register: FragmentProgress) -> int:
         """Returns by how many steps the newest merge was behind schedule."""
-        times, chain = self.config.times, register.chain
+        times = self.config.times
+        chain = register.chain
         if chain is None or not self.config.keeps_appointments:
             return 0
         if register.paced[0] != chain.digest:
             offset = 0
             for record in chain.records:
-                version, period = record.version, record.period_steps
+                version = record.version
+                period = record.period_steps
                 offset = schedule.next_offset(times, register.index, version, offset, period)
             register.paced = (chain.digest, offset)
         return register.paced[1]
 
     def window(self, register: FragmentProgress) -> schedule.Window:
         """Returns the range of steps in which the next round should open."""
-        times, p = self.times, register.index
-        early = (
-            self.plan.lead_steps
-            if self.plan and not self.config.keeps_appointments
-            else self.offset(register)
-        )
+        times = self.times
+        p = register.index
+        if self.plan and not self.config.keeps_appointments:
+            early = self.plan.lead_steps
+        else:
+            early = self.offset(register)
         return schedule.window(times, p, register.version, early)

@@ -84,7 +84,9 @@ class StateFetcher:
         return register.chain is None or register.distrusted or not self.may_replay(register)
 
     def _fetch(self, register: FragmentProgress, peer: PeerId, after: int) -> None:
-        register.asked, register.asked_after, register.asked_at = peer, after, self.node.now
+        register.asked = peer
+        register.asked_after = after
+        register.asked_at = self.node.now
         self.node.do(FetchRecords(peer, register.index, after))
 
     def records_failed(self, event: events.RecordsFailed) -> None:
@@ -94,7 +96,8 @@ class StateFetcher:
 
     def state_damaged(self, event: events.StateDamaged) -> None:
         """Stops using the state, and reloads it from our own disk or from a peer."""
-        node, register = self.node, self.node.registers[event.fragment]
+        node = self.node
+        register = self.node.registers[event.fragment]
         if register.distrusted or register.version != event.version:
             return
         register.damaged += 1
@@ -110,12 +113,15 @@ class StateFetcher:
 
         The learner may hold the same corrupt values, so it will be given the fragment again.
         """
-        register.distrusted, register.handed = True, None
+        register.distrusted = True
+        register.handed = None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
         """Backs off from the fragment and its donor, and gives the learner the version reached."""
-        node, register = self.node, self.node.registers[event.fragment]
-        pursuit, register.pursuit = register.pursuit, None
+        node = self.node
+        register = self.node.registers[event.fragment]
+        pursuit = register.pursuit
+        register.pursuit = None
         assert pursuit, f"fragment {event.fragment} was not being caught up"
         register.failures += 1
         pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
@@ -131,7 +137,7 @@ class StateFetcher:
         register.asked = None
         pause_s = self.node.unhelpful.begin(peer, self.node.now)
         if peer == self.node.me and register.index in self.node.going_back:
-            return  # few nodes still have that state themselves
+            return  # This is not worth a note, as few nodes still have a rollback's target on disk.
         self.node.note(
             f"fragment {register.index}: {sentence(reason)}; {short_id(peer)} is not asked "
             f"again for {pause_s:.1f} s"

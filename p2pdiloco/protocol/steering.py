@@ -45,7 +45,9 @@ def _tokens_unmerged(node: CoreState) -> float:
     if not current:
         return 0.0
     register = max(current, key=lambda r: node.ledger.pending[r.index])
-    head, ours = register.chain and register.chain.head, node.ledger.pending[register.index]
-    if head and len(head.contributors) > 1 and (merged := head.tokens_of(node.me)):
+    head = register.chain and register.chain.head
+    ours = node.ledger.pending[register.index]
+    merged = head.tokens_of(node.me) if head and len(head.contributors) > 1 else 0
+    if head and merged:
         return ours * head.tokens / merged
     return ours * (1.0 + len(node.membership.ready(node.now)))

@@ -31,7 +31,8 @@ class Tally:
     def take(self, counts: Iterable[tuple[int, int]]) -> None:
         """Takes in (tag, count) pairs, and keeps the higher count for each tag."""
         for tag, count in counts:
-            if (gain := count - self.counts.get(tag, 0)) > 0:
+            gain = count - self.counts.get(tag, 0)
+            if gain > 0:
                 self.counts[tag] = count
                 self.total += gain
             if len(self.counts) > MEMBERS_MAX:

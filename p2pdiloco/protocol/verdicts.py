@@ -28,14 +28,19 @@ def update(node: CoreState) -> None:
     """
     proven = {peer: each for peer, each in node.faulty.items() if peer in node.proofs}
     heard = node.membership.recent_heartbeats(node.now)
-    said = [(m.peer, h.suspicions) for m, h in heard if h.ready and not node.proof_against(m.peer)]
+    suspicions_by_key = [
+        (member.peer, heartbeat.suspicions)
+        for member, heartbeat in heard
+        if heartbeat.ready and not node.proof_against(member.peer)
+    ]
     if not node.config.is_observer:
-        said.append((node.me, node.evidence.suspicions))
-    views = _views(node, said)
+        suspicions_by_key.append((node.me, node.evidence.suspicions))
+    views = _suspicions_by_voter(node, suspicions_by_key)
     flagged = accusations(views, max(len(views), _num_voters(node))) | proven
     if flagged and node.has_several_invites:
-        flagged = _of_invites(node, flagged, [node.me, *node.credentials]) | proven
-    for peer in [peer for peer in node.faulty if peer not in flagged]:
+        flagged = _accusations_by_invite(node, flagged, [node.me, *node.credentials]) | proven
+    no_longer_accused = [peer for peer in node.faulty if peer not in flagged]
+    for peer in no_longer_accused:
         if node.is_alive(peer) and not node.is_ending:
             del node.faulty[peer]
             node.note(f"{short_id(peer)} is no longer flagged as faulty")
@@ -49,7 +54,7 @@ def update(node: CoreState) -> None:
 def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
     """Flags those of `peers` whose invite is flagged, without waiting for the next `update`."""
     if node.faulty and node.has_several_invites:
-        for peer, accusation in _of_invites(node, node.faulty, peers).items():
+        for peer, accusation in _accusations_by_invite(node, node.faulty, peers).items():
             if peer not in node.proofs:
                 flag(node, peer, accusation)
         node.membership.ignored = frozenset(node.faulty)
@@ -60,21 +65,21 @@ def _voter_of(node: CoreState, peer: PeerId) -> PeerId:
     return PeerId(node.invite_of(peer)) if node.has_several_invites else peer
 
 
-def _views(
-    node: CoreState, said: Sequence[tuple[PeerId, Sequence[Suspicion]]]
+def _suspicions_by_voter(
+    node: CoreState, suspicions_by_key: Sequence[tuple[PeerId, Sequence[Suspicion]]]
 ) -> list[Sequence[Suspicion]]:
     """Returns each voter's suspicions. An invite suspects whomever any of its keys suspects."""
     if not node.has_several_invites:
-        return [suspicions for _, suspicions in said]
+        return [suspicions for _, suspicions in suspicions_by_key]
     views: dict[PeerId, list[Suspicion]] = {}
-    for peer, suspicions in said:
+    for peer, suspicions in suspicions_by_key:
         voter = _voter_of(node, peer)
         suspected = (Suspicion(_voter_of(node, each.peer), each.fault) for each in suspicions)
         views.setdefault(voter, []).extend(each for each in suspected if each.peer != voter)
     return list(views.values())
 
 
-def _of_invites(
+def _accusations_by_invite(
     node: CoreState, flagged: Mapping[PeerId, Accusation], peers: Iterable[PeerId]
 ) -> dict[PeerId, Accusation]:
     """Returns the accusation against each of `peers` whose invite has a flagged key.
@@ -83,7 +88,8 @@ def _of_invites(
     """
     ranked = sorted(flagged.items(), key=lambda item: bool(item[1].proof))
     invites = {node.invite_of(peer): accusation for peer, accusation in ranked}
-    return {peer: each for peer in peers if (each := invites.get(node.invite_of(peer)))}
+    accused = (peer for peer in peers if node.invite_of(peer) in invites)
+    return {peer: invites[node.invite_of(peer)] for peer in accused}
 
 
 def _num_voters(node: CoreState) -> int:
@@ -91,7 +97,7 @@ def _num_voters(node: CoreState) -> int:
     members = node.membership.members
     counted = {_voter_of(node, p) for p in members} if node.has_several_invites else members
     if len(counted) > SAMPLE_MAX:
-        return SAMPLE_MAX  # the views are a sample
+        return SAMPLE_MAX  # In such a large swarm, we hear only a sample of the votes.
     voters = [
         m.peer
         for m in members.values()

@@ -119,10 +119,8 @@ def check_successor(parent: Record | None, record: Record, allows_sibling: bool 
     voucher = None if record.witnesses else voucher_after(parent, record.epoch)
     if allows_sibling and is_of_sibling(record.voucher, record):
         voucher = record.voucher
-    if (record.tokens_attested, record.voucher) != (
-        tokens_attested_after(parent, record.epoch),
-        voucher,
-    ):
+    tokens_attested = tokens_attested_after(parent, record.epoch)
+    if record.tokens_attested != tokens_attested or record.voucher != voucher:
         raise PeerError(f"the weight of {describe(record)} does not follow from its parent")
 
 
@@ -140,7 +138,8 @@ def check_proof(records: Sequence[Record], config: NodeConfig, signer: Signer) -
             parts = [part for part in record.signers if part.peer in peers]
             _check_attestations(parts, subject_of(record), config, signer)
             return
-    if records and (voucher := records[-1].voucher):
+    voucher = records[-1].voucher if records else None
+    if voucher:
         _check_voucher(records[-1], voucher, config, signer)
 
 
