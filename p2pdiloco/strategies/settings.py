@@ -69,7 +69,8 @@ def payloads_of(spec: RunSpec) -> Payloads:
     """Returns what the plan needs to know about the size of the run's payloads."""
     assert spec.genesis
     density = spec.sync.density if spec.sync.wire == "sparse" else None
-    first, *_ = fragments = fragments_of(spec)
+    fragments = fragments_of(spec)
+    first = fragments[0]
     dense_bytes = sum(expected_bytes(p.size, spec.sync.wire) for p in fragments)
     return Payloads(
         num_values=spec.genesis.num_parameters,

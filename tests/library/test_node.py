@@ -154,8 +154,8 @@ def crowd(num: int) -> list[PeerId]:
 
 def test_of_a_large_swarm_some_report_to_a_synchronizer() -> None:
     small, large = training(*crowd(REPORTERS_MAX)), training(*crowd(4 * REPORTERS_MAX))
-    assert all(small.node.strategy._reports() for _ in range(100))
-    reports = sum(large.node.strategy._reports() for _ in range(1000))
+    assert all(small.node.strategy._should_report() for _ in range(100))
+    reports = sum(large.node.strategy._should_report() for _ in range(1000))
     assert reports == pytest.approx(1000 / 4, rel=0.2)
 
 

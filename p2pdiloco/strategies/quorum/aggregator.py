@@ -17,11 +17,13 @@ from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> None:
     """Opens our group's round at the synchronizer's request, or declines."""
-    node, round_id = rounds.node, message.round
+    node = rounds.node
+    round_id = message.round
     if not node.config.adaptive:
         raise PeerError("it opened a group, this run merges in one stage")
     register = node.registers[round_id.fragment]
-    running, asked = register.round, (round_id, sender, message.opening)
+    running = register.round
+    asked = (round_id, sender, message.opening)
     if running and (running.id, running.upstream, running.opening) == asked:
         if running.result:
             node.send(sender, running.result)

@@ -105,10 +105,13 @@ class Announcer:
 
     def announce(self, record: Record, source: PeerId) -> None:
         """Tells others of a merge that we have made, or have just applied from `source`."""
-        if waiting := self._waiting.pop(record.fragment, None):
+        waiting = self._waiting.pop(record.fragment, None)
+        if waiting:
             self._pass_down(waiting)
-        node, routed = self.node, self._routed.get(record.fragment)
-        if source == node.me and (spreader := spreader_for(node, node.uplink_of(node.me))):
+        node = self.node
+        routed = self._routed.get(record.fragment)
+        spreader = spreader_for(node, node.uplink_of(node.me)) if source == node.me else None
+        if spreader:
             self._hand_over(record, spreader)
         elif routed is None or routed.record != record:
             self._broadcast(record, source)
@@ -185,7 +188,8 @@ class Announcer:
         node = self.node
 
         def rank(peer: PeerId) -> tuple[bool, float, bool, bytes]:
-            speed = weight(mb_s) if (mb_s := node.uplink_of(peer) / 1e6) else 0.0
+            mb_s = node.uplink_of(peer) / 1e6
+            speed = weight(mb_s) if mb_s else 0.0
             tie_break = hashlib.sha256(f"{peer}/{record.digest}".encode()).digest()
             return peer != record.synchronizer, -speed, not record.tokens_of(peer), tie_break
 

@@ -33,8 +33,10 @@ AUDITS_PER_UNLIKE_MERGE = 4.0
 
 A contributor sees that without a download, so a merge that reverses training is audited at once.
 """
-COSINES_KEPT, COSINE_FALL_MIN = 7, 0.05
-"""Far less is under half the median of so many earlier cosines, and this much under it."""
+COSINES_KEPT = 7
+"""The usual cosine between a merge and our contribution is the median of this many."""
+COSINE_FALL_MIN = 0.05
+"""A cosine is suspicious if it is under half the usual one, and also this far below it."""
 UNTRIED_MEMBERS_MAX = 8
 """The largest swarm in which unaudited synchronizers get more audits.
 
@@ -42,13 +44,19 @@ In larger ones most are new.
 """
 TOKENS_LEAP = 4
 """A merge is unusual if it has more than this multiple of its parent's tokens."""
-AUDITS_MAX, DISPUTES_MAX = 2, 4
-"""The most concurrent audits, without and with those that others ask for."""
-WITHHELD, ALONE = 1 / 4, 1 / 12
-"""The evidence of one audit that got no input, and of one merge that left everybody out."""
+AUDITS_MAX = 2
+"""This node begins an audit of its own only while fewer than this many are running."""
+DISPUTES_MAX = 4
+"""This node audits a disputed merge only while fewer than this many audits are running."""
+WITHHELD = 1 / 4
+"""The evidence against a synchronizer that did not serve an input for an audit."""
+ALONE = 1 / 12
+"""The evidence against a synchronizer whose merge left out all other members."""
 FADE = 1 / 1000
 """The evidence that fades with each merge, since a flagged member gets no turn to refute it."""
-REPEAT_S, REPEAT_MAX_S = 2.0, 120.0
+REPEAT_S = 2.0
+"""The first pause before we repeat a proof, or hear an accuser whose dispute had no result."""
+REPEAT_MAX_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,13 +74,13 @@ class Auditor:
         self.node = node
         self._on_conviction = on_conviction
         self._running: dict[str, _Audit] = {}
-        self._tried: set[PeerId] = set()
+        self._passed_audit: set[PeerId] = set()
         """The synchronizers whose last audit was passed."""
         self._cosines = [deque[float](maxlen=COSINES_KEPT) for _ in node.registers]
         self._is_included = False
         """Whether we were in the last merge that another node made of several members."""
-        self._told = Backoff(REPEAT_S, REPEAT_MAX_S)
-        self._unproven = Backoff(REPEAT_S, REPEAT_MAX_S)
+        self._proof_pauses = Backoff(REPEAT_S, REPEAT_MAX_S)
+        self._accuser_pauses = Backoff(REPEAT_S, REPEAT_MAX_S)
 
     @property
     def is_busy(self) -> bool:
@@ -86,7 +94,8 @@ class Auditor:
         `is_news` means that the merge was made while we were online. `cosine` compares the merge
         with our contribution to it.
         """
-        node, maker = self.node, record.synchronizer
+        node = self.node
+        maker = record.synchronizer
         if not node.config.is_robust or not node.ready or maker == node.me:
             return
         member = node.member_of(maker)
@@ -113,9 +122,9 @@ class Auditor:
         node = self.node
         news = [r for peer, r in node.proofs.items() if tag_of_peer(peer) not in heartbeat.proofs]
         if not news:
-            self._told.forgive(sender)
-        elif self._told.over(sender, node.now):
-            self._told.begin(sender, node.now)
+            self._proof_pauses.forgive(sender)
+        elif self._proof_pauses.over(sender, node.now):
+            self._proof_pauses.begin(sender, node.now)
             node.send(sender, Disputed(node.rng.choice(news)))
 
     def disputed(self, sender: PeerId, record: Record) -> None:
@@ -123,39 +132,45 @@ class Auditor:
         node = self.node
         if not node.config.is_robust:
             raise PeerError("it disputes a merge, this run has no audits")
-        is_heard = node.cooled_down(sender) and self._unproven.over(sender, node.now)
+        is_heard = node.cooled_down(sender) and self._accuser_pauses.over(sender, node.now)
         if record.synchronizer in node.proofs or not is_heard:
             return
         check_record(record, node.config.run_id, node.signer)
         has_turn = all(audit.accuser != sender for audit in self._running.values())
-        if flaw := validation_error(record, node.config, node.signer):
+        flaw = validation_error(record, node.config, node.signer)
+        if flaw:
             self.convict(record, flaw)
         elif has_turn and len(self._running) < DISPUTES_MAX:
             self._start(record, sender)
 
     def audited(self, event: events.MergeAudited) -> None:
         """Convicts the synchronizer of a false merge, or bans the accuser of a correct one."""
-        node, record = self.node, event.record
+        node = self.node
+        record = event.record
         accuser = self._running.pop(record.digest).accuser
         node.audits["false" if event.flaw else "right"] += 1
         if event.flaw:
             self.convict(record, event.flaw)
             return
-        self._tried = {*self._tried, record.synchronizer} & node.membership.members.keys()
+        self._passed_audit = {
+            *self._passed_audit,
+            record.synchronizer,
+        } & node.membership.members.keys()
         node.evidence.add(Finding(record.synchronizer, "withholding", -2 * WITHHELD))
         if accuser:
             node.refuse("it disputed a merge that is right", accuser)
 
     def failed(self, event: events.AuditFailed) -> None:
         """Handles an audit without a result, which may be evidence against the synchronizer."""
-        node, maker = self.node, event.record.synchronizer
+        node = self.node
+        maker = event.record.synchronizer
         accuser = self._running.pop(event.record.digest).accuser
         node.audits["failed"] += 1
         node.note(f"{describe(event.record)} could not be audited: {sentence(event.reason)}")
         if accuser:
-            self._unproven.begin(accuser, node.now)
+            self._accuser_pauses.begin(accuser, node.now)
         elif event.withheld and node.is_alive(maker):
-            self._tried.discard(maker)
+            self._passed_audit.discard(maker)
             node.evidence.add(Finding(maker, "withholding", WITHHELD))
 
     def convict(self, record: Record, flaw: str) -> None:
@@ -163,8 +178,10 @@ class Auditor:
 
         One proof is kept against each key.
         """
-        node, maker = self.node, record.synchronizer
-        if kept := node.proofs.get(maker):
+        node = self.node
+        maker = record.synchronizer
+        kept = node.proofs.get(maker)
+        if kept:
             if kept.digest != record.digest:
                 node.do(DropProof(record.digest))
             return
@@ -185,13 +202,15 @@ class Auditor:
 
         Otherwise a member could evict the proof against itself with false records of invented keys.
         """
-        node, keys = self.node, list(self.node.proofs)
+        node = self.node
+        keys = list(self.node.proofs)
         counts = Counter(map(node.invite_of, keys))
         spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)
         return next(spare, keys[0])
 
     def _start(self, record: Record, accuser: PeerId | None) -> None:
-        node, maker = self.node, record.synchronizer
+        node = self.node
+        maker = record.synchronizer
         if record.digest not in self._running and maker not in node.proofs:
             self._running[record.digest] = _Audit(record, accuser)
             donors = dict.fromkeys(peer for peer in (accuser, maker) if peer and peer != node.me)
@@ -200,7 +219,7 @@ class Auditor:
     def _stands_out(self, register: QuorumRegister, record: Record) -> bool:
         """Returns whether the merge deserves more audits than usual."""
         is_few = self.node.count_members(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
-        if record.is_final or (is_few and record.synchronizer not in self._tried):
+        if record.is_final or (is_few and record.synchronizer not in self._passed_audit):
             return True
         parent = register.chain.record(record.version - 1) if register.chain else None
         leaps = parent is not None and record.tokens > TOKENS_LEAP * parent.tokens

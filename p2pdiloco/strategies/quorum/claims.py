@@ -19,8 +19,10 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.state import CoreState
 
-FRAGMENTS_READ, RECORDS_READ = 4, 16
-"""A lead is read from the newest records of the first fragments, which span several terms."""
+FRAGMENTS_READ = 4
+"""A member's speed is read from the records of this many fragments."""
+RECORDS_READ = 16
+"""The number of newest records that are read of each, which spans several terms."""
 SPEED_SLACK = 1.1
 """A claim may exceed the merged speed by this factor, since merges count only whole steps."""
 
@@ -47,10 +49,11 @@ def with_capped_speeds(node: CoreState, ready: Heard, leads: Leads) -> Heard:
         return list(heard.values())
 
     def bound(own: float, claims: dict[PeerId, float], index: int) -> dict[PeerId, float]:
+        """Returns the highest claim after capping, if it needs a cap. `index` is into `Lead`."""
         top = max(claims, key=claims.__getitem__, default=None)
         second = max([own, *(claim for name, claim in claims.items() if name != top)])
         if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
-            return {}  # a key that counts by itself is of our own invite
+            return {}  # A key that counts as a member by itself belongs to our own invite.
         is_timed = node.config.features.keeps_fast_pace
         if top not in leads:
             leads[top] = merged_speed_of(node, top) if is_timed else lead_of(node, top)
@@ -93,11 +96,13 @@ def merged_speed_of(node: CoreState, member: PeerId) -> Lead:
 def lead_of(node: CoreState, member: PeerId) -> Lead:
     """Returns the member's work as a multiple of the next member's, in merges led by others."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
-    steps, tokens = Counter[PeerId](), Counter[PeerId]()
+    steps = Counter[PeerId]()
+    tokens = Counter[PeerId]()
     for record in (record for chain in chains for record in chain.records[-RECORDS_READ:]):
-        is_in = any(node.member_of(part.peer) == member for part in record.contributors)
-        is_in &= record.version > 1  # the first merge shows who began first
-        if is_in and member not in (record.invite, node.member_of(record.synchronizer)):
+        is_merged = any(node.member_of(part.peer) == member for part in record.contributors)
+        is_its_own = member in (record.invite, node.member_of(record.synchronizer))
+        # The first merge is left out, because it shows who began first and not who is faster.
+        if is_merged and record.version > 1 and not is_its_own:
             for part in record.contributors:
                 steps[part.peer] += part.steps
                 tokens[part.peer] += part.tokens

@@ -41,7 +41,8 @@ def round_opened(
     node: QuorumState, sender: PeerId, message: RoundOpened
 ) -> ContributionReady | None:
     """Joins or declines a round. Returns our report if it is ready for this opening already."""
-    register, round_id = node.registers[message.round.fragment], message.round
+    register = node.registers[message.round.fragment]
+    round_id = message.round
     reason = reason_not_to_join(node, register, sender, message)
     if not reason:
         _time_invitation(node, register, message)
@@ -54,14 +55,18 @@ def round_opened(
     if offer and offer.round == round_id and is_same_base:
         is_repeated = (offer.synchronizer, offer.opening) == (sender, message.opening)
         if is_repeated or not offer.report:
-            offer.synchronizer, offer.opening = sender, message.opening
-            offer.is_dense, offer.upstream = message.is_dense, message.upstream
+            offer.synchronizer = sender
+            offer.opening = message.opening
+            offer.is_dense = message.is_dense
+            offer.upstream = message.upstream
             return offer.report
     register.fence = round_id.fence
     if offer:
         node.do(DropContribution(register.index))
-    register.offer = offer = Offer(round_id, sender, message.opening, parent=message.parent)
-    offer.is_dense, offer.upstream = message.is_dense, message.upstream
+    offer = Offer(round_id, sender, message.opening, parent=message.parent)
+    offer.is_dense = message.is_dense
+    offer.upstream = message.upstream
+    register.offer = offer
     offer.held_until = _end_of_update_in_time(node)
     prepare_if_possible(node, register)
     return None
@@ -104,8 +109,10 @@ def _time_invitation(node: QuorumState, register: QuorumRegister, message: Round
         if node.config.rolls_out and register.installed == register.version:
             node.work_s = node.now - register.installed_at
             node.replan()
-    if register.invited_to != (invited_to := (message.round.version, message.opening)):
-        register.invited_to, register.invited_at = invited_to, node.now
+    invited_to = (message.round.version, message.opening)
+    if register.invited_to != invited_to:
+        register.invited_to = invited_to
+        register.invited_at = node.now
 
 
 def reason_not_to_join(
@@ -115,14 +122,16 @@ def reason_not_to_join(
 
     Raises PeerError if the round's id is invalid.
     """
-    round_id, chain = message.round, register.chain
+    round_id = message.round
+    chain = register.chain
     if round_id.term != election.term_of(round_id.version, node.config.term_merges):
         raise PeerError("it opened a round under a term that its version does not belong to")
     if round_id.attempt > register.attempt_in(round_id.term) + ATTEMPT_LEAP_MAX:
         raise PeerError("it opened a round under an attempt far ahead of any seen")
     if not node.ready or chain is None:
         return "not taking part at the moment"
-    if reason := _reason_not_to_trust(node, register, sender):
+    reason = _reason_not_to_trust(node, register, sender)
+    if reason:
         return reason
     if round_id.version <= chain.version:
         node.tell_head(sender, register)
@@ -154,9 +163,10 @@ def _reason_not_to_offer(
     node: QuorumState, register: QuorumRegister, sender: PeerId, message: RoundOpened
 ) -> str | None:
     """Returns why we have no contribution for a round that is otherwise valid, or None."""
-    offer, round_id = register.offer, message.round
+    offer = register.offer
+    round_id = message.round
     leader = message.upstream if message.upstream and node.config.adaptive else sender
-    if offer and offer.synchronizer != sender and _stands(node, offer, leader, round_id):
+    if offer and offer.synchronizer != sender and _offer_stands(node, offer, leader, round_id):
         return f"already in {offer.round} of {short_id(offer.synchronizer)}"
     if node.is_closed(register):
         return "the fragment has had its last merge"
@@ -164,16 +174,16 @@ def _reason_not_to_offer(
         return DeclineReason.NOT_RUNNING
     if node.sits_out(round_id):
         return DeclineReason.SLOW_UPLINK
-    if node.standstill.is_stalled and not node.is_slow:  # a slow one offers its last snapshot
+    if node.standstill.is_stalled and not node.is_slow:  # A slow learner offers its last snapshot.
         return "the learner stands still"
-    is_too_late = node.is_ending and not node.step_s  # its first step would be overwritten
+    is_too_late = node.is_ending and not node.step_s  # Its first step would be overwritten.
     answers_now = node.is_slow and _end_of_update_in_time(node) is None
     if (answers_now or is_too_late) and register.installed != register.version:
         return DeclineReason.NO_NEW_STEP
     return None
 
 
-def _stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
+def _offer_stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
     """Returns whether our offer to another synchronizer stands against the sender's round.
 
     Only the elected peer may take the offer over. That holds even for the same round, which two
@@ -191,19 +201,16 @@ def decline(
     If `parent` is our head, a slow member still signs the round as a witness. So does a member
     whose share of the rollouts was empty.
     """
-    register, witness = node.registers[round_id.fragment], None
+    register = node.registers[round_id.fragment]
+    witness = None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
     is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
     is_at_work |= reason is DeclineReason.SLOW_UPLINK
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
-    if (
-        node.config.by_invite
-        and is_at_work
-        and is_on_head
-        and register.index not in node.trial.fragments
-    ):
+    is_on_trial = register.index in node.trial.fragments
+    if node.config.by_invite and is_at_work and is_on_head and not is_on_trial:
         subject = node.trust.subject(register.index, parent, synchronizer)
         witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:
@@ -216,22 +223,22 @@ def decline(
 def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     """Asks the shell for our contribution, once the learner holds the round's base version."""
     offer = register.offer
-    if offer and offer.held_until is not None:
+    if not offer or offer.held_until is not None or offer.preparing:
         return
-    if offer and not offer.preparing and register.installed == offer.round.version - 1:
-        resume_for_last_step(node)
-        has_stopped = node.is_ending or node.learner.is_resting
-        if has_stopped and not (register.steps or node.lacks_last_step(register)):
-            failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
-            return
-        offer.preparing = True
-        density = node.density(
-            register.index, is_dense=offer.is_dense and node.ends_dense(register)
-        )
-        is_busy = node.config.features.keeps_fast_pace and node.now < node.learner.busy_until
-        is_stepping = not node.learner.is_resting or (is_busy and not node.learner.at_loop_end)
-        at_once = node.is_slow and is_stepping
-        node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
+    if register.installed != offer.round.version - 1:
+        return
+    resume_for_last_step(node)
+    has_stopped = node.is_ending or node.learner.is_resting
+    if has_stopped and not (register.steps or node.lacks_last_step(register)):
+        failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
+        return
+    offer.preparing = True
+    is_dense = offer.is_dense and node.ends_dense(register)
+    density = node.density(register.index, is_dense=is_dense)
+    is_busy = node.config.features.keeps_fast_pace and node.now < node.learner.busy_until
+    is_stepping = not node.learner.is_resting or (is_busy and not node.learner.at_loop_end)
+    at_once = node.is_slow and is_stepping
+    node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 
 def resume_for_last_step(node: QuorumState) -> None:
@@ -277,7 +284,9 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
             _settle(node, register, register.installed + 1, LEARNER_DIED)
         if offer and not register.offer and offer.round.version > register.version:
             decline(node, offer.synchronizer, offer.round, DeclineReason.DIED)
-        register.installed, register.handed, register.steps = None, None, 0
+        register.installed = None
+        register.handed = None
+        register.steps = 0
 
 
 def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
@@ -287,8 +296,10 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
     assert event.tokens == pending, f"the learner counted {event.tokens} tokens, we {pending}"
     if register.installed is not None:
         _settle(node, register, register.installed + 1, NOT_ASKED, event.kept_tokens)
-    register.installed, register.steps = event.version, event.kept_steps
-    register.installed_at, register.loss_then = node.now, node.loss
+    register.installed = event.version
+    register.steps = event.kept_steps
+    register.installed_at = node.now
+    register.loss_then = node.loss
     register.asks_for_time = False
     if register.has_skipped_install:
         # An earlier install was still under way when we skipped one, as after a fork. The learner
@@ -312,7 +323,8 @@ def version_reached(node: QuorumState, register: QuorumRegister) -> None:
 
 def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
     """Revises the ledger after a fork, and drops a contribution made on the losing branch."""
-    chain, offer = register.chain, register.offer
+    chain = register.chain
+    offer = register.offer
     assert chain
     if register.index in node.going_back:
         node.ledger.go_back(register.index, targets_of(node.rollback)[register.index].version)
@@ -338,7 +350,7 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
     for version in range(first, last + 1):
         node.ledger.revise(register.index, version, 0)
     if register.index in node.going_back:
-        return  # a note would count only the newest of the versions that the owner has undone
+        return  # A note would count only the newest of the versions that the rollback has undone.
     lost = node.ledger.totals().lost.get(BRANCH, 0) - before
     why = register.revert.reason if register.revert else "a heavier lineage has won"
     node.note(
@@ -359,15 +371,20 @@ def _settle(
     offer = register.offer
     if offer and offer.round.version <= version:
         register.offer = None
-    offered = offer.tokens if offer and offer.round.version == version else 0
-    refusal = record and (DISCOUNTED if record.tokens_of(node.me) else record.refusal_of(node.me))
+    offered = offer.tokens if record and offer and offer.round.version == version else 0
+    kind = "lost"
+    reason = otherwise
+    if record and offered:
+        refusal = DISCOUNTED if record.tokens_of(node.me) else record.refusal_of(node.me)
+        kind = "rejected"
+        reason = refusal or NOT_IN_TIME
     node.ledger.settle(
         register.index,
         version,
         merged=record.counted_tokens_of(node.me) if record else 0,
-        offered=offered if record else 0,
-        kind="rejected" if offered and record else "lost",
-        reason=(refusal or NOT_IN_TIME) if offered and record else otherwise,
+        offered=offered,
+        kind=kind,
+        reason=reason,
         kept=kept,
     )
     if offer and not register.offer and not record:

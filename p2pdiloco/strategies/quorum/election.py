@@ -69,7 +69,9 @@ class Drawing:
     """
 
     def __init__(self, run_id: str, turn: Turn, members: Mapping[PeerId, float]):
-        self._run_id, self._turn, self._members = run_id, turn, members
+        self._run_id = run_id
+        self._turn = turn
+        self._members = members
         self._best = self._draw()
 
     @property
@@ -130,7 +132,7 @@ class Seats:
             if self.keys.get(invite) != keys.get(invite) or self.weights[invite] != weights[invite]
         ]
         self.keys = keys
-        self.weights.clear()  # drawings hold this mapping
+        self.weights.clear()  # The mapping is changed in place, because drawings refer to it.
         self.weights.update(weights)
         return changed
 
@@ -201,7 +203,8 @@ def draw_groups(
     Aggregators are drawn from `reliable`, weighted by uplink. No stage merges more than `most`
     payloads.
     """
-    most, turn = min(most, GROUP_MAX), Turn(round_id.version, round_id.attempt, round_id.fragment)
+    most = min(most, GROUP_MAX)
+    turn = Turn(round_id.version, round_id.attempt, round_id.fragment)
     num_groups = min(most, math.ceil(math.sqrt(len(members))))
     aggregators = Drawing("aggregators", turn, reliable).in_order()[:num_groups]
     others = {peer: 0.0 for peer in members if peer not in aggregators}

@@ -80,11 +80,12 @@ class Follower(StateFetcher):
 
         The next merge is applied at once. For any other heavier record, we ask for its lineage.
         """
-        node, register = self.node, self.node.registers[record.fragment]
+        node = self.node
+        register = self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
-            return  # gossip brings each record several times: its signature is looked at once
+            return  # Gossip brings each record several times, and we check its signature only once.
         if node.config.by_invite and record.epoch != node.epoch:
-            return  # the sender or we will hear of the order with the next heartbeat
+            return  # One of us lacks a rollback order, which the next heartbeat will reveal.
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
         check_new(self.auditor, register.chain, [record])
@@ -167,11 +168,12 @@ class Follower(StateFetcher):
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
         """Returns whether to wait for the next record, so that few ask the synchronizer for it."""
         node = self.node
-        is_genesis = version == 0 and node.config.features.tree_broadcast  # it has no record
+        is_genesis = version == 0 and node.config.features.tree_broadcast  # It has no record.
         if version != register.version + 1 or is_genesis or self._is_small():
             return False
         if register.news_of != version:
-            register.news_of, register.news_at = version, node.now
+            register.news_of = version
+            register.news_at = node.now
         is_its_maker = sender == node.synchronizer_of(register)[0]
         sync_s = node.plan.sync_s if node.plan else 0.0
         maker_s = NEWS_S + sync_s if sync_s else MAKER_NEWS_S
@@ -181,7 +183,8 @@ class Follower(StateFetcher):
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
         """Checks a donor's records, and begins a catch-up towards those that we may follow."""
-        node, register = self.node, self.node.registers[event.fragment]
+        node = self.node
+        register = self.node.registers[event.fragment]
         if register.asked != event.peer:
             return
         register.asked = None
@@ -255,10 +258,12 @@ class Follower(StateFetcher):
             return
         if plan is None:
             self._had_nothing_newer(register, event.peer)
-        elif any(record.digest == register.disbelieved for record in plan[1]):
+            return
+        snapshot, records = plan
+        if any(record.digest == register.disbelieved for record in records):
             self.back_off(register, event.peer, "its lineage has a record that is wrong")
         else:
-            self._start_catch_up(register, plan[0], plan[1], event.peer, event.records)
+            self._start_catch_up(register, snapshot, records, event.peer, event.records)
 
     def _credible(
         self, register: QuorumRegister, event: events.RecordsFetched
@@ -330,7 +335,8 @@ class Follower(StateFetcher):
         The random order spreads the load. In a large swarm, the synchronizer comes after the
         holders.
         """
-        node, p = self.node, register.index
+        node = self.node
+        p = register.index
         version = target.version if target else 0
         holders = [
             m.peer
@@ -347,7 +353,8 @@ class Follower(StateFetcher):
 
     def state_reached(self, event: events.StateReached) -> None:
         """Records one step of a catch-up. After the last step, the learner gets the new version."""
-        node, register = self.node, self.node.registers[event.fragment]
+        node = self.node
+        register = self.node.registers[event.fragment]
         pursuit = register.pursuit
         assert pursuit, f"fragment {event.fragment} was not being caught up"
         if event.record is None:
@@ -365,29 +372,33 @@ class Follower(StateFetcher):
                 self.auditor.merge_applied(register, event.record, pursuit.is_news, event.cosine)
         register.failures = 0
         if event.version == pursuit.target:
-            register.pursuit = None
-            node.note(_describe_catch_up(register, pursuit))
-            node.unhelpful.forgive(pursuit.source)
-            if pursuit.catch_up.stream_s and not stream_tree.has_failed_lately(
-                node, pursuit.source
-            ):
-                node.failed_spreaders.forgive(node.member_of(pursuit.source))
-            register.due_since = None
-            self.check.reached(register)
-            self.changes.reached(register)
-            hand_over(node, register)
+            self._finish_catch_up(register, pursuit)
+
+    def _finish_catch_up(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
+        node = self.node
+        register.pursuit = None
+        node.note(_describe_catch_up(register, pursuit))
+        node.unhelpful.forgive(pursuit.source)
+        if pursuit.catch_up.stream_s and not stream_tree.has_failed_lately(node, pursuit.source):
+            node.failed_spreaders.forgive(node.member_of(pursuit.source))
+        register.due_since = None
+        self.check.reached(register)
+        self.changes.reached(register)
+        hand_over(node, register)
 
     def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:
         """Replaces our chain by the donor's, up to the snapshot that was loaded."""
-        node, before = self.node, register.chain
+        node = self.node
+        before = register.chain
         genesis = node.config.genesis_digests[register.index]
         register.chain = adopted_chain(before, pursuit.lineage, version, genesis)
         if register.distrusted:
-            register.distrusted, register.mended_at = False, node.now
+            register.distrusted = False
+            register.mended_at = node.now
         if before and (pursuit.lineage or register.revert):
             first = _first_lost(before, pursuit.lineage) if pursuit.lineage else before.base + 1
             if first <= before.version:
-                register.fence = (0, 0)  # of a lineage that is followed no more
+                register.fence = (0, 0)  # The old fence belonged to the lineage that we have left.
                 contributor.branch_lost(node, register, first, before.version)
         register.revert = None
         contributor.lineage_changed(node, register)
@@ -398,11 +409,13 @@ class Follower(StateFetcher):
         if event.diverged and register.pursuit:
             self._diverged(register, register.pursuit)
         elif register.pursuit and register.pursuit.is_news and not register.failures:
-            self.auditor.audit(register.pursuit.catch_up.records[0])  # it may be invalid
+            # The merge may have failed because it is invalid.
+            self.auditor.audit(register.pursuit.catch_up.records[0])
         if register.fence[0] > election.term_of(register.version + 1, self.node.config.term_merges):
-            register.fence = (0, 0)  # It has loaded an earlier snapshot, and got no further.
+            register.fence = (0, 0)  # We have loaded an earlier snapshot, and got no further.
         if register.chain and register.pursuit and register.pursuit.catch_up.snapshot:
-            self.node.ledger.lose_after(register.index, register.version, BRANCH)  # until replayed
+            # Our tokens in later versions count as lost until those are replayed.
+            self.node.ledger.lose_after(register.index, register.version, BRANCH)
         super().catch_up_failed(event)
 
     def _distrust(self, register: QuorumRegister) -> None:
@@ -415,12 +428,13 @@ class Follower(StateFetcher):
         We suspect our own state first. If a verified state gives a mismatch too, the record is
         invalid.
         """
-        node, version = self.node, register.version + 1
+        node = self.node
+        version = register.version + 1
         record = next(r for r in pursuit.catch_up.records if r.version == version)
         if record.digest == register.doubted and not register.distrusted:
             register.disbelieved = record.digest
             node.refuse("a record of a state that its merge does not lead to", record.synchronizer)
-            if node.config.is_robust:  # every follower finds this by itself
+            if node.config.is_robust:  # No dispute is sent, since every follower sees this itself.
                 flaw = "its payload does not lead to its state"
                 verdicts.flag(node, record.synchronizer, accusation_of(record, flaw))
         else:
@@ -437,7 +451,8 @@ def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
 
 def _describe_catch_up(register: QuorumRegister, pursuit: PendingCatchUp) -> str:
     """Describes a finished catch-up for the log."""
-    records, snapshot = pursuit.catch_up.records, pursuit.catch_up.snapshot
+    records = pursuit.catch_up.records
+    snapshot = pursuit.catch_up.snapshot
     if snapshot is None and len(records) == 1:
         return line_of(records[0])
     start = f"a snapshot of v{snapshot.version} and " if snapshot else ""

@@ -49,7 +49,7 @@ class LineageChanges:
             tokens = min(head.tokens_total for head in node.heads)
             epoch = None if node.going_back else node.epoch
             node.change = LineageChange(tokens_before=tokens, epoch=epoch, active_at=node.now)
-            if node.config.by_invite:  # The ledger of an earlier run cannot go back at a restart.
+            if node.config.by_invite:  # In other runs, the ledger cannot go back at a restart.
                 self._fallback.hold(self)
         node.change.has_arrived[register.index] = False
         if pursuit.source != node.me:
@@ -105,7 +105,7 @@ class LineageChanges:
             return donor.heartbeat.heads != node.heads
         heads = zip(node.registers, donor.heartbeat.heads, strict=True)
         better = {register.index for register, head in heads if register.gains_from_head(head)}
-        if node.is_alive(donor.peer):  # What it has shown, and we do not fetch, is refused.
+        if node.is_alive(donor.peer):  # If we have its records and fetch nothing, we refused them.
             better -= change.judged | change.has_arrived.keys()
         return bool(better)
 

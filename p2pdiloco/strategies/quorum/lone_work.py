@@ -41,11 +41,13 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     """Returns the unwitnessed work at the end of a donor's records, unless none of it is new."""
     if not records:
         return None
-    head, lineage = records[-1], _with_ours(register, records)
+    head = records[-1]
+    lineage = _with_ours(register, records)
     if _is_trusted(node, head, lineage) or _is_checked(node, head):
         return None
+    # The work begins at `lineage[first]`, and `new` is its first record that we have not checked.
     first = len(lineage)
-    while first and not _ends_lone_work(node, lineage[first - 1], lineage):
+    while first and not _precedes_unwitnessed_work(node, lineage[first - 1], lineage):
         first -= 1
     new = next(r for r in lineage[first:] if not _is_checked(node, r))
     is_linked = first > 0 or lineage[0].version == 1 or _is_checked(node, lineage[0])
@@ -58,8 +60,10 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     is_lapsed = _has_lapsed_witness(node, head)
-    lone = takewhile(lambda r: not r.witnesses, reversed(lineage[first:]))  # with proven makers
-    if vouched := next((r for r in lone if is_unbounded(node, r.credentials[0])), None):
+    # The makers of these last records are proven; see `witnesses.check_proof`.
+    unwitnessed = takewhile(lambda r: not r.witnesses, reversed(lineage[first:]))
+    vouched = next((r for r in unwitnessed if is_unbounded(node, r.credentials[0])), None)
+    if vouched:
         speeds.observe(node, [vouched], lineage, head.invite)
     flaw = speeds.validation_error(node, head, makers, duration_s, is_lapsed)
     return LoneWork(head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses))
@@ -80,7 +84,8 @@ def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
     Such a node takes unwitnessed work as far as a node of another invite already holds it. It takes
     the work on its maker's word only if nobody else is there.
     """
-    records, p = page.records, page.fragment
+    records = page.records
+    p = page.fragment
     if not records or _is_trusted(node, records[-1], records):
         return records
     maker = records[-1].invite
@@ -149,12 +154,15 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
     member. Such a key may have signed the record after it lost its membership.
     """
     shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
+    if not node.config.features.witnesses_lapse:
+        return False
     now_s = node.now + node.clock_offset_s
-    return node.config.features.witnesses_lapse and any(
-        (node.orders and node.orders.revocation_of(each.peer, each.invite))
-        or (each.grant.expires_at < now_s and node.invite_of(each.peer) != each.invite)
-        for each in shown
-    )
+    for each in shown:
+        is_revoked = node.orders and node.orders.revocation_of(each.peer, each.invite)
+        is_known = node.invite_of(each.peer) == each.invite
+        if is_revoked or (each.grant.expires_at < now_s and not is_known):
+            return True
+    return False
 
 
 def _is_target(node: QuorumState, record: Record) -> bool:
@@ -169,7 +177,9 @@ def _is_checked(node: QuorumState, record: Record) -> bool:
     return is_held and record.digest not in node.trial.unchecked
 
 
-def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
+def _precedes_unwitnessed_work(
+    node: QuorumState, record: Record, lineage: Sequence[Record]
+) -> bool:
     """Returns whether the lineage's unwitnessed work begins after this record.
 
     Earlier unwitnessed work by the same maker is counted again, even if we have checked it.
@@ -181,7 +191,8 @@ def _ends_lone_work(node: QuorumState, record: Record, lineage: Sequence[Record]
 
 def _with_ours(register: QuorumRegister, records: Sequence[Record]) -> list[Record]:
     """Returns the donor's records, preceded by those of our own records that lead to them."""
-    chain, first = register.chain, records[0]
+    chain = register.chain
+    first = records[0]
     if not chain or chain.digest_at(first.version - 1) != first.parent:
         return list(records)
     return [*(r for r in chain.records if r.version < first.version), *records]

@@ -1,13 +1,16 @@
-"""Adopts another member's unwitnessed work on trial, and keeps it if the held-out loss allows.
+"""Adopts another member's unwitnessed work on *trial*, and keeps it if the held-out loss allows.
 
-    IDLE --> PREPARING --> FOLLOWING --> SCORING --> IDLE
-             keeps a fallback,   fetches    evaluates \\--> RETURNING --> IDLE
-             and evaluates it    the work   again          loads the fallback
+A trial passes through these stages, and then returns to IDLE:
 
-Between the evaluations the learner trains, but a fragment on trial takes no part in rounds: an
-attestation would vouch for it.
+    PREPARING   keeps the current model as the fallback, and evaluates it
+    FOLLOWING   fetches the unwitnessed work
+    SCORING     evaluates the model with that work
+    RETURNING   reverts to the fallback, only if the work has failed
 
-`offers.judge` decides what is worth a trial. The lineage of a rival is tried in the same way.
+The learner keeps training between the two evaluations. But a fragment on trial takes no part in
+rounds, because our signature in a round would vouch for the unchecked work.
+
+`offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way.
 """
 
 import enum
@@ -79,7 +82,7 @@ class _Progress:
     work_since: float = 0.0
     """The earliest time at which the work on trial can have begun."""
     following_since: float = 0.0
-    score_at: float | None = None
+    evaluate_at: float | None = None
     """When the next evaluation is due."""
     num_failures: int = 0
     before: events.ModelScored | None = None
@@ -110,12 +113,12 @@ class ModelCheck:
         self._revert = revert
         self._ask = ask
         self._progress = _Progress()
-        self._is_scoring = False
+        self._is_evaluating = False
         self._fetches_early = True
         """Whether fetching overlaps the first evaluation. If that fails, the trial starts again."""
-        self._last_score = events.ModelScored(None)
+        self._last_evaluation = events.ModelScored(None)
         self._asked_at = 0.0
-        self._score_s = 0.0
+        self._evaluation_s = 0.0
         self._refused_at = (0, 0)
         """The value of `_witnessed` at the last refusal."""
         self._rise = 0.0
@@ -135,7 +138,7 @@ class ModelCheck:
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Returns whether to ignore an announced head, whose records would only have to wait."""
-        if self.node.end.sealed_by:  # a sealed model needs no check
+        if self.node.end.sealed_by:  # A sealed model needs no check.
             return False
         is_waiting = register.index in self._progress.donors and self.stage is not Stage.FOLLOWING
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
@@ -146,9 +149,9 @@ class ModelCheck:
         Returns whether to fetch it now.
         """
         if self.node.going_back:
-            return False  # half of the model would be no fallback, and no loss to compare with
-        if self.stage is Stage.IDLE and self._is_scoring:
-            return False  # the loss of an earlier trial would pass for this one's
+            return False  # A half-reverted model is no fallback, and has no loss to compare with.
+        if self.stage is Stage.IDLE and self._is_evaluating:
+            return False  # An earlier trial's evaluation would be mistaken for this one's.
         if self.stage is Stage.IDLE:
             self._begin()
         if self.stage is Stage.RETURNING or not self._joins(PeerId(work.invite)):
@@ -186,7 +189,7 @@ class ModelCheck:
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Begins the trial of the sender's lineage if it is a rival."""
-        if self.is_busy or self._is_scoring:
+        if self.is_busy or self._is_evaluating:
             return
         if self.rivals.begin_trial(sender, heartbeat):
             self._begin()
@@ -201,24 +204,26 @@ class ModelCheck:
     def scored(self, event: events.ModelScored) -> None:
         """Takes the result of an evaluation, which may decide the trial."""
         node = self.node
-        self._is_scoring = False
-        self._last_score = event
-        self._score_s = node.now - self._asked_at
+        self._is_evaluating = False
+        self._last_evaluation = event
+        self._evaluation_s = node.now - self._asked_at
         if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
         has_moved = any(digest in self._trial.unchecked for digest in event.digests)
         if self.stage is Stage.FOLLOWING and (event.failure or has_moved):
             self._fetches_early = False
-            self._return("the model before the unwitnessed work could not be evaluated")
+            self._begin_revert("the model before the unwitnessed work could not be evaluated")
         elif event.failure:
-            self._failed_to_score(event.failure)
+            self._evaluation_failed(event.failure)
         elif self.stage is not Stage.SCORING:
             self._progress.before = event
             self._fetches_early = True
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
-            self._progress.score_at = node.now
+            self._progress.evaluate_at = node.now
         elif self._progress.before and self._progress.before.precision != event.precision:
-            self._return("the model before the unwitnessed work was evaluated in another precision")
+            self._begin_revert(
+                "the model before the unwitnessed work was evaluated in another precision"
+            )
         else:
             self._judge(event.loss)
 
@@ -228,8 +233,8 @@ class ModelCheck:
             self._advance(beats)
         if self._trial.refusal and self._witnessed > self._refused_at:
             self._trial.refusal = ""
-        is_due = self._progress.score_at is not None
-        self._trial.is_put_off = is_due and not self._can_score
+        is_due = self._progress.evaluate_at is not None
+        self._trial.is_put_off = is_due and not self._can_evaluate
 
     def _advance(self, beats: bool) -> None:
         if self._is_pointless(beats):
@@ -242,14 +247,14 @@ class ModelCheck:
         if self.stage is Stage.PREPARING:
             self._prepare()
         elif self.stage is Stage.FOLLOWING:
-            if not self._is_scoring:
+            if not self._is_evaluating:
                 self._follow()
-        elif not (self._on_trial or self._is_scoring):
+        elif not (self._on_trial or self._is_evaluating):
             self._end()
         elif self.stage is Stage.RETURNING:
-            self._go_back()
+            self._revert_fragments()
         elif not any(register.pursuit for register in self._on_trial):
-            self._score_if_due()
+            self._evaluate_if_due()
 
     def _is_pointless(self, beats: bool) -> bool:
         """Returns whether to abandon the trial.
@@ -278,10 +283,10 @@ class ModelCheck:
         self._fallback.hold(self)
         first_heads = (*digests, *self._fallback.digests)
         self._progress = _Progress(epoch=node.epoch, first_heads=first_heads, work_since=node.now)
-        if self._last_score.digests == digests:
-            self._progress.before = self._last_score
+        if self._last_evaluation.digests == digests:
+            self._progress.before = self._last_evaluation
         else:
-            self._progress.score_at = node.now
+            self._progress.evaluate_at = node.now
 
     def _hold_the_rest(self) -> None:
         """Keeps unfetched fragments out of rounds, as a merge would outweigh the work on trial."""
@@ -292,13 +297,13 @@ class ModelCheck:
     def _prepare(self) -> None:
         """Moves on to FOLLOWING once the fallback is kept and its evaluation has been requested."""
         node = self.node
-        self._score_if_due()
-        if self._fallback.is_pending or (self._is_scoring and not self._fetches_early):
+        self._evaluate_if_due()
+        if self._fallback.is_pending or (self._is_evaluating and not self._fetches_early):
             return
         if self._fallback.failure:
             self._refuse(f"this node could not go back from it: {self._fallback.failure}")
             self._end()
-        elif self._progress.score_at is None:
+        elif self._progress.evaluate_at is None:
             self.stage = Stage.FOLLOWING
             self._progress.following_since = node.now
             self._progress.fetched = set()
@@ -317,23 +322,25 @@ class ModelCheck:
         node = self.node
         waited_s = node.now - self._progress.following_since
         lacking = (r for r in node.registers if r.index not in self._progress.fetched)
-        if any(
+        is_fetching = any(
             r.busy or (r.index in self._trial.awaited and self._is_on_offer(r)) for r in lacking
-        ):
+        )
+        if is_fetching:
             made_s = self._progress.following_since - self._progress.work_since
-            if waited_s < min(max(made_s, FOLLOW_S[0]), FOLLOW_S[1]) + self._budgeted_s:
+            least_s, most_s = FOLLOW_S
+            if waited_s < min(max(made_s, least_s), most_s) + self._budgeted_s:
                 return
             self._refuse(TOO_SLOW)
         elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
             return
         self.stage = Stage.SCORING
-        self._progress.score_at = node.now
+        self._progress.evaluate_at = node.now
 
     @property
     def _interval_s(self) -> float:
         """How long the bootstrap peer follows before it evaluates; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._progress.makers)
-        return check_period_s(self._score_s, self._budgeted_s) if is_growing else 0.0
+        return check_period_s(self._evaluation_s, self._budgeted_s) if is_growing else 0.0
 
     @property
     def _budgeted_s(self) -> float:
@@ -342,7 +349,9 @@ class ModelCheck:
         A fragment's first unwitnessed merge may come at any moment in that time, so it is added to
         the time for fetching.
         """
-        return self._last_score.interval_s if self.node.config.features.allows_for_scores else 0.0
+        return (
+            self._last_evaluation.interval_s if self.node.config.features.allows_for_scores else 0.0
+        )
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
         """Returns whether any member announces a better head, even if it failed to serve it."""
@@ -352,36 +361,38 @@ class ModelCheck:
         return any(map(register.gains_from_head, heads))
 
     @property
-    def _can_score(self) -> bool:
+    def _can_evaluate(self) -> bool:
         node = self.node
         is_awake = node.is_ending or not node.standstill.is_stalled
         needs_learner = node.config.has_held_out and not node.config.is_observer
         return not needs_learner or (node.learner_alive and is_awake)
 
-    def _score_if_due(self) -> None:
+    def _evaluate_if_due(self) -> None:
         node = self.node
-        if self._progress.score_at is None or node.now < self._progress.score_at:
+        if self._progress.evaluate_at is None or node.now < self._progress.evaluate_at:
             return
-        if self._can_score:
-            self._is_scoring = True
-            self._progress.score_at = None
+        if self._can_evaluate:
+            self._is_evaluating = True
+            self._progress.evaluate_at = None
             self._asked_at = node.now
             node.do(ScoreModel())
-        elif node.is_ending and node.now > self._progress.score_at + LEARNER_S:
+        elif node.is_ending and node.now > self._progress.evaluate_at + LEARNER_S:
             self._give_up("no learner is running")
 
-    def _failed_to_score(self, failure: str) -> None:
+    def _evaluation_failed(self, failure: str) -> None:
         self._progress.num_failures += 1
         if self._progress.num_failures < SCORE_TRIES:
-            self._progress.score_at = self.node.now + RESCORE_S
+            self._progress.evaluate_at = self.node.now + RESCORE_S
         else:
             self._give_up(failure)
 
     def _give_up(self, failure: str) -> None:
         """Handles a trial without evaluation: a rival's work is reverted, and any other is kept."""
-        self._progress.score_at = None
+        self._progress.evaluate_at = None
         if self.rivals.on_trial:
-            self._return(f"the other member's work could not be evaluated: {sentence(failure)}")
+            self._begin_revert(
+                f"the other member's work could not be evaluated: {sentence(failure)}"
+            )
             return
         self.node.note(f"unwitnessed work is taken without a loss check: {sentence(failure)}")
         if self.stage is Stage.SCORING:
@@ -391,7 +402,7 @@ class ModelCheck:
         """Keeps or refuses the work. `after` is the held-out loss of the model that includes it."""
         before = self._progress.before.loss if self._progress.before else None
         if self.rivals.on_trial and (before is None or after is None or not after < before):
-            self._return("the other member's unwitnessed work is no better than ours")
+            self._begin_revert("the other member's unwitnessed work is no better than ours")
             return
         if before is None or after is None or not math.isfinite(before):
             self._trial.refusal = ""
@@ -408,13 +419,13 @@ class ModelCheck:
                 if self.node.refused_work.over(invite, self.node.now):
                     self.node.refused_work.forgive(invite)
             if not self.node.config.is_observer:
-                self.node.note(f"{self._work} is kept: {losses}")
+                self.node.note(f"{self._work_name} is kept: {losses}")
             self._end()
         else:
             self._refuse(losses)
-            self._return("unwitnessed work has failed its check")
+            self._begin_revert("unwitnessed work has failed its check")
 
-    def _return(self, reason: str) -> None:
+    def _begin_revert(self, reason: str) -> None:
         self.stage = Stage.RETURNING
         self._progress.reason = reason
         self._stop_waiting()
@@ -423,8 +434,8 @@ class ModelCheck:
         """Refuses the unwitnessed work of all makers on trial for a while, and tells the user."""
         node = self.node
         pause_s = min(node.refused_work.begin(invite, node.now) for invite in self._progress.makers)
-        node.note(f"{self._work} is refused for {pause_s:.0f} s: {sentence(reason)}")
-        self._show_refusal(self._work, sentence(reason))
+        node.note(f"{self._work_name} is refused for {pause_s:.0f} s: {sentence(reason)}")
+        self._show_refusal(self._work_name, sentence(reason))
 
     def _show_refusal(self, work: str, reason: str) -> None:
         self._trial.refusal = f"{work} is refused: {reason}"
@@ -436,7 +447,7 @@ class ModelCheck:
         return self.node.epoch, sum(head_of(r.chain).tokens_witnessed for r in self.node.registers)
 
     @property
-    def _work(self) -> str:
+    def _work_name(self) -> str:
         return self._name_work(self._progress.makers)
 
     def _name_work(self, invites: Sequence[str]) -> str:
@@ -450,14 +461,13 @@ class ModelCheck:
             return name_and_id(members[0].peer, members[0].name)
         return f"invite {invite[:8]}"
 
-    def _go_back(self) -> None:
+    def _revert_fragments(self) -> None:
         """Reverts each fragment on trial to the version before its first unchecked merge."""
         for register in self._on_trial:
             if not (register.revert or register.pursuit):
-                ours = (r for r in self._trial.unchecked.values() if r.fragment == register.index)
-                self._revert(
-                    register, min(record.version for record in ours), self._progress.reason
-                )
+                unchecked = self._trial.unchecked.values()
+                first = min(r.version for r in unchecked if r.fragment == register.index)
+                self._revert(register, first, self._progress.reason)
 
     def _release(self, register: QuorumRegister) -> None:
         """Ends a fragment's trial if its unchecked merges are gone, or witnesses built on them."""
@@ -475,7 +485,7 @@ class ModelCheck:
 
     def _end(self) -> None:
         self.stage = Stage.IDLE
-        self._progress.score_at = None
+        self._progress.evaluate_at = None
         self._stop_waiting()
         self._trial.heads = {}
         self._trial.unchecked = {}

@@ -29,7 +29,8 @@ class OwnerRollback:
     """Calls `revert` for each fragment that does not obey the order."""
 
     def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
-        self.node, self._revert = node, revert
+        self.node = node
+        self._revert = revert
         self._order = node.rollback
         self._stale: set[int] = set()
         """The fragments that have not been reverted since the order arrived.
@@ -57,7 +58,8 @@ class OwnerRollback:
 
     def _take(self, order: Order) -> None:
         """Starts on a new rollback, and withdraws our offers to open rounds."""
-        node, self._order = self.node, order
+        node = self.node
+        self._order = order
         self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
         node.going_back = set(self._stale)
         node.end.forget_agreement()
@@ -69,7 +71,8 @@ class OwnerRollback:
 
     def _review(self, register: QuorumRegister) -> None:
         """Reverts the fragment if it has to go back, or notes that it has arrived."""
-        node, p = self.node, register.index
+        node = self.node
+        p = register.index
         is_reverting = register.revert is not None and register.revert.cause is RevertCause.ORDERED
         if p in self._stale or not (is_reverting or _obeys(node, register)):
             self._stale.discard(p)
@@ -106,7 +109,8 @@ def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> Non
     if parent and parent.epoch > record.epoch:
         raise PeerError(f"{describe(record)} goes back behind a rollback")
     orders = node.orders.orders if node.orders and record.epoch else ()
-    if not (numbered := [order for order in orders if order.number == record.epoch]):
+    numbered = [order for order in orders if order.number == record.epoch]
+    if not numbered:
         return
     targets = [t for order in numbered for t in targets_of(order)[record.fragment :][:1]]
     if parent and parent.epoch < record.epoch:
@@ -118,7 +122,8 @@ def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> Non
 
 
 def _obeys(node: QuorumState, register: QuorumRegister) -> bool:
-    chain, target = register.chain, _target(node, register.index)
+    chain = register.chain
+    target = _target(node, register.index)
     assert chain
     is_elsewhere = chain.digest_at(target.version) not in (None, target.digest)
     return node.obeys(register.index, head_of(chain)) and not is_elsewhere

@@ -27,7 +27,8 @@ def next_amendment(node: QuorumState, chain: Chain) -> Order | None:
 
 def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.RoundMerged) -> Record:
     """Returns the signed record of a round that this node has merged."""
-    config, parts = node.config, round_.parts
+    config = node.config
+    parts = round_.parts
     refused = tuple(refusal(p, r) for p, r in sorted(round_.refused.items()))
     record = Record(
         run_id=config.run_id,
@@ -67,9 +68,19 @@ def _progress(node: QuorumState, head: Record | None, round_: Round) -> int:
 
 def remember(node: QuorumState, record: Record, duration_s: float | None) -> None:
     """Adds a committed round to those on the status page."""
-    made = record.fragment, record.version, record.term, record.attempt, record.synchronizer
-    peers = tuple(part.peer for part in record.contributors)
-    node.rounds.append(RoundOutcome(*made, peers, "merged", record.reason, node.now, duration_s))
+    outcome = RoundOutcome(
+        fragment=record.fragment,
+        version=record.version,
+        term=record.term,
+        attempt=record.attempt,
+        synchronizer=record.synchronizer,
+        contributors=tuple(part.peer for part in record.contributors),
+        outcome="merged",
+        reason=record.reason,
+        at=node.now,
+        duration_s=duration_s,
+    )
+    node.rounds.append(outcome)
 
 
 def line_of(record: Record) -> str:

@@ -58,9 +58,10 @@ class Rivals:
         register = node.registers[offer.fragment]
         head = offer.records[-1]
         if self.on_trial and register.revert:
-            is_lone = offer.peer == self.on_trial and lone_work.find(node, register, offer.records)
+            is_from_rival = offer.peer == self.on_trial
+            work = lone_work.find(node, register, offer.records) if is_from_rival else None
             is_level = head.weight[:2] == head_of(register.chain).weight[:2]
-            return "" if is_lone and is_level else "another member's unwitnessed work is on trial"
+            return "" if work and is_level else "another member's unwitnessed work is on trial"
         given_up = (node.trial.heads if self.on_trial else self._given_up).get(offer.fragment)
         if given_up is None or offer.peer in (node.me, node.end.sealed_by):
             return ""

@@ -35,7 +35,8 @@ class Rollbacks:
     """Calls `revert` for each fragment whose lineage must give way."""
 
     def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
-        self.node, self._revert = node, revert
+        self.node = node
+        self._revert = revert
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
         """The fragments that were reverted because they were usurped, and that still are."""
@@ -61,7 +62,9 @@ class Rollbacks:
             version = first_false(node, register.chain.records) if register.chain else None
             if version and not node.end.sealed_by:
                 self.begin(register, version, f"a faulty member made v{version}")
-        for register in node.registers if beats else ():
+        if not beats:
+            return
+        for register in node.registers:
             if register.chain and not register.pursuit:
                 self._check_timeout(register)
                 self._check_usurped(register, register.chain)
@@ -93,11 +96,12 @@ class Rollbacks:
 
     def _check_timeout(self, register: QuorumRegister) -> None:
         """Ends a revert that has timed out. The state is then reloaded like a damaged one."""
-        node, revert = self.node, register.revert
+        node = self.node
+        revert = register.revert
         if revert is None or revert.deadline is None:
             return
         if any(r.pursuit and r.revert for r in node.registers):
-            revert.deadline = max(revert.deadline, node.now + REVERT_S)  # it waits its turn
+            revert.deadline = max(revert.deadline, node.now + REVERT_S)  # It waits for its turn.
         if node.now > revert.deadline:
             register.revert = None
             node.note(f"fragment {register.index} stays as it is: nobody has an earlier state")
@@ -167,8 +171,9 @@ def sound_part(
     if not node.faulty or chain is None:
         return records
     if node.proof_against(node.me) and (is_abandoned or not revert):
-        return records  # a convicted node follows the others
-    seeks_another = revert and revert.version > chain.version  # else it undoes what it can
+        return records  # A node that is proven faulty follows the others.
+    # A revert either looks for another lineage, or undoes as much of ours as it can.
+    seeks_another = revert and revert.version > chain.version
     has_no_choice = is_usurped(node, chain.records) or _only_lags(chain, page)
     if is_usurped(node, records) and (seeks_another or not has_no_choice):
         return None

@@ -102,10 +102,16 @@ class Round:
     @property
     def parts(self) -> tuple[Contributor, ...]:
         """The contributors that were pulled and not left out."""
-        number = sorted({got.invite for got in self.pulled.values()}).index
+        invites = sorted({got.invite for got in self.pulled.values()})
         return tuple(
-            Contributor(p, got.tokens, got.steps, self.reports[p].attestation, number(got.invite))
-            for p, got in sorted(self.pulled.items())
+            Contributor(
+                peer=peer,
+                tokens=got.tokens,
+                steps=got.steps,
+                attestation=self.reports[peer].attestation,
+                member=invites.index(got.invite),
+            )
+            for peer, got in sorted(self.pulled.items())
         )
 
     def leave_out(self, peer: PeerId, reason: str) -> None:
@@ -173,7 +179,8 @@ class Round:
 
         In place of the members, None means to keep waiting, and an empty sequence means to give up.
         """
-        num, waiting = self.count_members(self.reports), self.waiting_for
+        num = self.count_members(self.reports)
+        waiting = self.waiting_for
         if self.is_enough(self.reports) and not waiting:
             reason = f"all invited have answered: {num} of {len(self.invited)} ready"
             return sorted(self.reports), reason
@@ -193,13 +200,16 @@ class Round:
             lack = f"{num} of {self.quorum} needed were ready"
             if num >= self.quorum:
                 lack = "no second member was ready"
-            return (), sentence(f"no quorum: {lack}" + (why and f" ({why})"))
+            detail = f" ({why})" if why else ""
+            return (), sentence(f"no quorum: {lack}{detail}")
         missing = f"{len(waiting)} of {len(self.invited)}"
         return None, f"quorum {num}/{self.quorum}, waiting for {missing}"
 
     def close(self, admitted: Sequence[PeerId], reason: str, now: float, pull_s: float) -> None:
         """Stops gathering, and allows `pull_s` for the admitted contributions to arrive."""
-        self.stage, self.reason, self.closed = RoundStage.PULLING, reason, now
+        self.stage = RoundStage.PULLING
+        self.reason = reason
+        self.closed = now
         self.admitted = tuple(admitted)
         self.requested.update(admitted)
         self.pull_deadline = now + pull_s

@@ -8,8 +8,10 @@ the others' shares only by being online, or by work that is merged.
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
-FRAGMENTS_READ, RECORDS_READ = 4, 2
-"""The parts are read from the newest records of the first fragments. One alone may lack members."""
+FRAGMENTS_READ = 4
+"""Parts are read from this many fragments, because a single merge may lack some members."""
+RECORDS_READ = 2
+"""The number of newest records that are read of each of those fragments."""
 NEWCOMERS_SHARE = 1 / 12
 """Until a late joiner's work is merged, it gets a part of only this fraction of the run.
 
@@ -27,13 +29,15 @@ def share_left(node: QuorumState, tokens: float) -> float:
     """Returns how many more tokens this learner may train until a fragment reaches `tokens`."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     records = [record for chain in chains for record in chain.records[-RECORDS_READ:]]
-    part, most = _part_in(records, node), tokens
+    part = _part_in(records, node)
+    most = tokens
     if not part:
         is_late = records or any(register.newest_seen > 0 for register in node.registers)
-        part, most = 1 / node.num_learners, tokens * (NEWCOMERS_SHARE if is_late else 1.0)
+        part = 1 / node.num_learners
+        most = tokens * (NEWCOMERS_SHARE if is_late else 1.0)
         others = [h for _, h in node.membership.ready(node.now) if h.step_s]
         if is_late and others and all(heartbeat.is_resting for heartbeat in others):
-            most = 1.0  # they have trained all that is left, and one step makes it a witness
+            most = 1.0  # They have trained all that is left, but one step makes us a witness.
     shares = (
         part * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
         for r in node.registers
@@ -44,11 +48,12 @@ def share_left(node: QuorumState, tokens: float) -> float:
 
 def _part_in(records: list[Record], node: QuorumState) -> float:
     """Returns our part of these merges, less an even part for each learner that they lack."""
-    if not (own := sum(record.tokens_of(node.me) for record in records)):
+    own = sum(record.tokens_of(node.me) for record in records)
+    if not own:
         return 0.0
     part = min(1.0, own / max(1, sum(record.tokens for record in records)))
     part = max(part, EVEN_PART_MIN / node.num_learners)
-    if any(record.groups for record in records):  # they do not name their members
+    if any(record.groups for record in records):  # Two-stage records do not name their members.
         return part
     merged = {each.peer for record in records for each in record.contributors}
     stepping = {m.peer for m, h in node.membership.ready(node.now) if h.step_s}

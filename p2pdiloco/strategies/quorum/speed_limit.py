@@ -47,7 +47,7 @@ def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
     if round_.upstream or not (_may_wait(node, register) and is_lone(node, round_)):
         return False
     tokens = sum(got.tokens for got in round_.pulled.values())
-    if _counts(node, register, tokens):
+    if _is_within_limit(node, register, tokens):
         return False
     node.deferrals[register.index] = Deferral(round_.parent, tokens)
     return True
@@ -56,18 +56,20 @@ def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
 def review(node: QuorumState) -> None:
     """Drops obsolete deferrals, and marks those whose round is due. Call it once per heartbeat."""
     for fragment, deferral in list(node.deferrals.items()):
-        register, own = node.registers[fragment], node.invite_of(node.me)
+        register = node.registers[fragment]
+        own = node.invite_of(node.me)
         if deferral.parent != node.heads[fragment].digest or not _may_wait(node, register):
             del node.deferrals[fragment]
             continue
-        has_witness = any(invite != own and h.step_s for invite, h in node.merge_partners())
+        has_second_member = any(invite != own and h.step_s for invite, h in node.merge_partners())
         tokens = max(deferral.tokens, node.ledger.pending[fragment])
-        deferral.is_due = has_witness or _counts(node, register, tokens)
+        deferral.is_due = has_second_member or _is_within_limit(node, register, tokens)
 
 
 def _room(node: QuorumState, register: QuorumRegister) -> float:
     """Returns how many more of our tokens the next merge can count, if it is like the last."""
-    head, config = register.chain.head if register.chain else None, node.config
+    head = register.chain.head if register.chain else None
+    config = node.config
     if head and head.groups:
         return math.inf
     parts = head.contributors if head else (Contributor(node.me, 1, 1),)
@@ -87,7 +89,7 @@ def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
     return can_rest and is_bounded and node.local_steps(register) > 0
 
 
-def _counts(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:
+def _is_within_limit(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:
     """Returns whether an unwitnessed merge of this many tokens would count, or may go uncounted."""
     assert register.chain
     most = node.speeds.allowance(node, register.chain)

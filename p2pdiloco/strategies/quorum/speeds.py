@@ -81,7 +81,8 @@ class Speeds:
             return
         base = trusted[-1]
         self.bases[base.fragment] = Base(base.tokens, base.tokens_total, base.tokens_witnessed)
-        if not (timed := [r for r in trusted if r.invite != maker]):
+        timed = [r for r in trusted if r.invite != maker]
+        if not timed:
             return
         self.made_at_s[base.fragment, maker] = timed[-1].made_at_ms / 1000
         self._measure(node, timed, (*trusted, *lineage))
@@ -140,15 +141,17 @@ class Speeds:
         With `doubts_witnesses`, the witnessed tokens are checked too. They may be as many as all
         known members can train together.
         """
-        if not (base := self._base_of(head, head.invite)):
+        base = self._base_of(head, head.invite)
+        if not base:
             return None
         claimed = _claimed(head, base)
-        most = self._most(node, base, [*makers, head.invite], duration_s)
+        most = self._tokens_max(node, base, [*makers, head.invite], duration_s)
         if doubts_witnesses and head.tokens_witnessed > base.tokens_witnessed:
             claimed = head.tokens_total - base.tokens_total
-            most = max(
-                most, sum(self._most(node, base, [e], duration_s) for e in self.tokens_per_s)
+            of_all = sum(
+                self._tokens_max(node, base, [each], duration_s) for each in self.tokens_per_s
             )
+            most = max(most, of_all)
         if claimed <= most:
             return None
         return f"it claims {claimed:,} tokens in {duration_s:,.0f} s, and its speed allows {most:,}"
@@ -157,20 +160,25 @@ class Speeds:
         """Returns how many tokens our next unwitnessed merge may count, or None for no limit."""
         if is_unbounded(node, node.config.credential):
             return None
-        own, records = node.invite_of(node.me), chain.records
+        own = node.invite_of(node.me)
+        records = chain.records
         first = len(records)
         while first and records[first - 1].invite == own and not records[first - 1].witnesses:
             first -= 1
         self.observe(node, records[:first], records, own)
-        if not (head := chain.head):
+        head = chain.head
+        if not head:
             return None
         began_s = self.began_s(node, records[first] if records[first:] else head, own)
         base = self._base_of(head, own)
         if not all(each.tokens_witnessed for each in node.heads):
-            base = self.bases.get(head.fragment)  # another may have led a first merge unheard
+            # Another member may have led a first merge that we have not heard of.
+            base = self.bases.get(head.fragment)
         if not base:
             return None
-        most = self._most(node, base, [own], max(0.0, node.now + node.clock_offset_s - began_s))
+        most = self._tokens_max(
+            node, base, [own], max(0.0, node.now + node.clock_offset_s - began_s)
+        )
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Base | None:
@@ -178,7 +186,9 @@ class Speeds:
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 
-    def _most(self, node: CoreState, base: Base, makers: Iterable[str], duration_s: float) -> int:
+    def _tokens_max(
+        self, node: CoreState, base: Base, makers: Iterable[str], duration_s: float
+    ) -> int:
         """Returns the most tokens that the fastest of the makers can have trained in this time.
 
         One merge's tokens are added, for the steps that were already under way.

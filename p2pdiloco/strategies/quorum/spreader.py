@@ -37,4 +37,7 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
         for mb_s, peer in [(node.uplink_mb_s, node.me), *offers]
         if 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
     ]
-    return max(able)[2] if able and 0 < num_copies <= COPIES_MAX else None
+    if not able or not 0 < num_copies <= COPIES_MAX:
+        return None
+    _, _, spreader = max(able)
+    return spreader

@@ -48,16 +48,20 @@ is still alive.
 """
 SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
-STALLED_STEPS, STALLED_MIN_S = 10, 5.0
-"""A learner that has finished no step for so long counts as slow, whatever its step time."""
+STALLED_STEPS = 10
+STALLED_MIN_S = 5.0
+"""A learner counts as slow once it has taken no step for this long and `STALLED_STEPS` updates."""
 DRAIN_GATHERINGS = 10
 """At the end of the run, steps that no round has merged in this many timeouts are given up."""
-TURNOVERS_MIN, TURNOVERS_MIN_DECAYED, TURNOVERS_MIN_SPARSE_END = 32, 2.0, 0.25
-"""Until its values have been sent this many times, much of what a fragment has learnt is still with
-the learners, and its last merge is dense.
+TURNOVERS_MIN = 32
+"""A fragment's last merge is dense unless each value was sent this many times on average.
 
-Decayed rates leave less behind.
+Until then, much of what the fragment has learnt is still in the members' error buffers.
 """
+TURNOVERS_MIN_DECAYED = 2.0
+"""Replaces `TURNOVERS_MIN` if the learning rates have decayed, which leaves less unsent."""
+TURNOVERS_MIN_SPARSE_END = 0.25
+"""Replaces `TURNOVERS_MIN_DECAYED` in runs with the feature `ends_sparse`."""
 DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model.
 
@@ -83,7 +87,7 @@ class QuorumState(CoreState):
     """Adds the plan and the cached results of the election to the state of a node."""
 
     registers: list[QuorumRegister]
-    _standing: tuple[int, float | None] | None = None
+    _elections_valid_for: tuple[int, float | None] | None = None
     """The membership revision and our own weight for which the cached elections are valid."""
     _candidates: dict[PeerId, float] = field(default_factory=dict)
     """The uplink in MB/s of each peer that could synchronize."""
@@ -91,7 +95,7 @@ class QuorumState(CoreState):
     """The candidates grouped by invite, in a run that counts by invite."""
     _leads: claims.Leads = field(default_factory=dict)
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
-    _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
+    _leases: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """For each fragment, a cached lease with the version and the fence that it follows from."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     """The durations of the last merges, from our invitation until we held the result."""
@@ -135,9 +139,8 @@ class QuorumState(CoreState):
         self._leads.clear()
         if not self.config.adaptive:
             return
-        heard = [
-            heartbeat for _, heartbeat in self.with_capped_speeds(self.membership.ready(self.now))
-        ]
+        ready = self.with_capped_speeds(self.membership.ready(self.now))
+        heard = [heartbeat for _, heartbeat in ready]
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         scale = self._scale(heard) if self.config.fills_links else None
         has_tree = scale and not scale.has_spreader and stream_tree.uses_trees(self)
@@ -151,7 +154,8 @@ class QuorumState(CoreState):
             other_learners=[(h.step_s, 1e6 * h.uplink_mb_s) for h in heard if h.step_s],
         )
         if self.config.rolls_out:
-            times, num_members = self.config.times, len(heard) + self.ready
+            times = self.config.times
+            num_members = len(heard) + self.ready
             self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
         elif measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
@@ -172,11 +176,9 @@ class QuorumState(CoreState):
         return [self.uplink_of(self.me), *others]
 
     def with_capped_speeds(self, ready: Heard) -> Heard:
-        return (
-            claims.with_capped_speeds(self, ready, self._leads)
-            if self.has_several_invites
-            else ready
-        )
+        if not self.has_several_invites:
+            return ready
+        return claims.with_capped_speeds(self, ready, self._leads)
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """Returns the swarm's size and the run's length. An endless run counts as half done."""
@@ -209,7 +211,10 @@ class QuorumState(CoreState):
         Returns None if the run has no planned density, as with a dense codec or fixed rounds.
         """
         payloads = self.config.adaptive
-        if not payloads or not (planned := (self.plan or payloads).density):
+        if not payloads:
+            return None
+        planned = (self.plan or payloads).density
+        if not planned:
             return None
         if is_dense or planned == DENSE:
             return DENSE
@@ -232,7 +237,8 @@ class QuorumState(CoreState):
         ends_sparse = self.config.features.ends_sparse
         decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
         least = decayed if has_decayed else TURNOVERS_MIN
-        offer, head = register.offer, register.chain.head if register.chain else None
+        offer = register.offer
+        head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
         return density is not None and bool(is_decided or register.version * density < least)
 
@@ -315,8 +321,8 @@ class QuorumState(CoreState):
         head = register.chain.head if register.chain else None
         if not self.is_ending:
             return False
-        is_named = self.orders and self.rollback and self.orders.has_final_rollback
-        return bool(self.end.sealed_by or is_named or (head and head.is_final))
+        has_final_rollback = self.orders and self.rollback and self.orders.has_final_rollback
+        return bool(self.end.sealed_by or has_final_rollback or (head and head.is_final))
 
     def has_last_work(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
@@ -326,9 +332,9 @@ class QuorumState(CoreState):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
         is_late = self.now > self.end.since + drain_s
-        holds_rest = self.learner_alive and register.version > 0 and self.ends_dense(register)
+        has_unsent = self.learner_alive and register.version > 0 and self.ends_dense(register)
         learners = self._learners(register, ready)
-        return not is_late and any(steps or holds_rest for steps, _, _ in learners)
+        return not is_late and any(steps or has_unsent for steps, _, _ in learners)
 
     def lacks_last_step(self, register: QuorumRegister) -> bool:
         """Returns whether the learner must take one more step to be in the fragment's last merge.
@@ -337,16 +343,17 @@ class QuorumState(CoreState):
         dense, to collect our unsent work, or if it would otherwise be unwitnessed.
         """
         is_idle = register.installed == register.version > 0 and not register.steps
-        is_needed = is_idle and (self.ends_dense(register) or self._would_end_lone(register))
+        is_needed = is_idle and (self.ends_dense(register) or self._would_end_unwitnessed(register))
         return is_needed and not self.is_closed(register)
 
-    def _would_end_lone(self, register: QuorumRegister) -> bool:
+    def _would_end_unwitnessed(self, register: QuorumRegister) -> bool:
         """Returns whether the last round has one member's steps, which all would have to check."""
         if not (self.is_ending and self.end_tokens and self.config.by_invite and register.offer):
             return False
         if not 0 < self.step_s < self.gather_s() / 4 or len(self.training_invites()) < 2:
-            return False  # the round would wait for our step in vain
-        p, version = register.index, register.version
+            return False  # The round would wait for our step in vain.
+        p = register.index
+        version = register.version
         here = ((invite, h) for invite, h in self.merge_partners() if h.heads[p].version == version)
         stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
         return len(stepped) <= 1 and self.invite_of(self.me) not in stepped
@@ -356,7 +363,8 @@ class QuorumState(CoreState):
     ) -> bool:
         """Returns whether every member could answer a last round, or has had time to stop."""
         assert self.end.since is not None
-        p, version = register.index, register.version
+        p = register.index
+        version = register.version
         stopped = all(h.is_ending and h.heads[p].version == version for _, h in ready)
         return stopped or self.now > self.end.since + self.gather_s()
 
@@ -369,24 +377,24 @@ class QuorumState(CoreState):
         if len(self.membership.members) > AT_ONCE_MAX and not beats:
             return False
         standing = (self.membership.revision, weight(self.uplink_mb_s) if self.ready else None)
-        if standing == self._standing:
+        if standing == self._elections_valid_for:
             return False
-        self._standing = standing
+        self._elections_valid_for = standing
         terms = {self._next_term(r) for r in self.registers}
         self._drawings = {turn: d for turn, d in self._drawings.items() if turn.term in terms}
         changed = [*self.membership.changed, self.me]
         for peer in changed:
-            self._put(peer)
+            self._update_candidate(peer)
         if self.config.by_invite:
             shuns_slow = self.config.features.streams_merges
             changed = self._seats.update(self._candidates, self.invite_of, shuns_slow)
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         self.membership.changed.clear()
-        self._posts.clear()
+        self._leases.clear()
         return True
 
-    def _put(self, peer: PeerId) -> None:
+    def _update_candidate(self, peer: PeerId) -> None:
         """Adds, updates or removes one candidate.
 
         In a run that counts by invite, a key that we know only from sightings has no credential,
@@ -401,9 +409,11 @@ class QuorumState(CoreState):
     def review_leases(self) -> None:
         """Forgets the cached leases that skipped a peer, which may be eligible again."""
         for register in self.registers:
-            kept = self._posts.get(register.index)
-            if kept and kept[2][2] > register.attempt_in(kept[2][1]):
-                del self._posts[register.index]
+            if register.index not in self._leases:
+                continue
+            _, _, (_, term, attempt) = self._leases[register.index]
+            if attempt > register.attempt_in(term):
+                del self._leases[register.index]
 
     def drawing(self, fragment: int, term: int, attempt: int) -> election.Drawing:
         """Returns the election for this attempt."""
@@ -428,18 +438,21 @@ class QuorumState(CoreState):
 
     def synchronizer_of(self, register: QuorumRegister) -> Lease:
         """Returns the lease for the fragment's next version, according to our view."""
-        if kept := self._posts.get(register.index):
-            version, fence, lease = kept
-            same = version == register.version and fence == register.fence
-            if same and lease[0] and self.is_eligible(lease[0]):
+        cached = self._leases.get(register.index)
+        if cached:
+            version, fence, lease = cached
+            leader = lease[0]
+            is_current = version == register.version and fence == register.fence
+            if is_current and leader and self.is_eligible(leader):
                 return lease
         lease = self._find_lease(register)
-        self._posts[register.index] = (register.version, register.fence, lease)
+        self._leases[register.index] = (register.version, register.fence, lease)
         return lease
 
     def _find_lease(self, register: QuorumRegister) -> Lease:
         """Returns the lease of the first attempt, from the highest seen on, that can be led."""
-        p, term = register.index, self._next_term(register)
+        p = register.index
+        term = self._next_term(register)
         seen = register.attempt_in(term)
         if not self._candidates:
             return None, term, seen
@@ -465,18 +478,23 @@ class QuorumState(CoreState):
         """Returns whether the fragment's period is over, and nothing puts its round off."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
-        if deferral := self.deferrals.get(register.index):
+        deferral = self.deferrals.get(register.index)
+        if deferral:
             return deferral.is_due and deferral.parent == self.heads[register.index].digest
-        keys, ready = ready, self.with_capped_speeds(ready)
+        keys = ready
+        ready = self.with_capped_speeds(keys)
         if self._is_due_for_end(register, ready):
             return True
         if self.plan and not (self.config.keeps_appointments or self.config.rolls_out):
             return self._is_due_by_plan(self.plan, register, ready)
-        learners, times = self.learners(register, ready), self.config.times
-        steps, p, version = [num for num, _ in learners], register.index, register.version
+        learners = self.learners(register, ready)
+        times = self.config.times
+        steps = [num for num, _ in learners]
+        p = register.index
+        version = register.version
         if not schedule.is_due(times, p, version, steps, self.offset(register)):
             return False
-        if self.config.rolls_out and self._waits_for_rest(register, keys):
+        if self.config.rolls_out and self._waits_for_stragglers(register, keys):
             return False
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
@@ -512,11 +530,11 @@ class QuorumState(CoreState):
         idle = self.learner.is_resting * self.tokens_per_s + sum(h.tokens_per_s for h in resting)
         stepping = self.learners(register, [(m, h) for m, h in ready if not h.is_resting])
         opens = self.window(register).opens
-        others = stepping[self.learner.is_resting :]  # ours comes first
+        others = stepping[self.learner.is_resting :]  # Ours comes first, and is dropped if resting.
         are_done = all(num >= opens for num, _ in others)
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
-    def _waits_for_rest(self, register: QuorumRegister, ready: Heard) -> bool:
+    def _waits_for_stragglers(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether to wait for slower RL learners.
 
         They get as long again as the median took.
@@ -545,14 +563,20 @@ class QuorumState(CoreState):
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
     ) -> Sequence[tuple[int, bool, float]]:
         """Returns the same as `learners`, and each learner's step time as well."""
-        p, version = register.index, register.version
-        others = (
-            (h.local_steps[p] if here else 0, here and p in h.asks_for_time, h.step_s)
-            for m, h in ready
-            if h.step_s > 0 and ((here := h.heads[p].version == version) or self.may_ask(m.peer))
-        )
-        mine = (self.local_steps(register), register.asks_for_time, self.step_s)
-        return [mine, *others] if self.step_s > 0 else [*others]
+        p = register.index
+        version = register.version
+        learners = []
+        if self.step_s > 0:
+            learners.append((self.local_steps(register), register.asks_for_time, self.step_s))
+        for member, heartbeat in ready:
+            if heartbeat.step_s <= 0:
+                continue
+            if heartbeat.heads[p].version == version:
+                asks_for_time = p in heartbeat.asks_for_time
+                learners.append((heartbeat.local_steps[p], asks_for_time, heartbeat.step_s))
+            elif self.may_ask(member.peer):
+                learners.append((0, False, heartbeat.step_s))
+        return learners
 
     def tell_head(self, peer: PeerId, register: QuorumRegister) -> None:
         """Sends our head to a peer that is behind, or on a lighter lineage."""

@@ -45,7 +45,7 @@ class QuorumStrategy(Strategy):
         self.synchronizer = Synchronizer(state)
         self.fetcher = Follower(state, self.synchronizer)
         self._beats = self._renewed = False
-        self._early: dict[int, tuple[PeerId, RoundOpened]] = {}
+        self._early_invitations: dict[int, tuple[PeerId, RoundOpened]] = {}
         """For each fragment, an invitation that arrived before the merge on which it builds."""
 
     @property
@@ -68,8 +68,9 @@ class QuorumStrategy(Strategy):
         ready = state.membership.ready(state.now)
         if state.end.sealed_by:
             return not self.fetcher.check.is_busy
-        is_checking = self.fetcher.auditor.is_busy or self.fetcher.check.is_busy
-        return not is_checking and not any(
+        if self.fetcher.auditor.is_busy or self.fetcher.check.is_busy:
+            return False
+        return not any(
             (r.round and not r.round.upstream) or state.has_last_work(r, ready)
             for r in state.registers
         )
@@ -91,8 +92,10 @@ class QuorumStrategy(Strategy):
 
     def ledger_restored(self) -> None:
         self.fetcher.rollbacks.resume()
-        for register in self.state.registers if self.state.config.by_invite else ():
-            self.state.ledger.lose_after(register.index, register.version, BRANCH)  # a fallback
+        if self.state.config.by_invite:
+            # The node may have restarted from its fallback, which lacks the later merges.
+            for register in self.state.registers:
+                self.state.ledger.lose_after(register.index, register.version, BRANCH)
 
     def before_event(self) -> None:
         self._beats = self.heartbeats.is_due
@@ -113,7 +116,7 @@ class QuorumStrategy(Strategy):
             self._beat()
         elif self.state.config.fills_links and not self.state.plan:
             self.state.replan()
-        self._answer_early()
+        self._answer_early_invitations()
         contributor.release_held_offers(self.state)
         contributor.resume_for_last_step(self.state)
         self.fetcher.rollbacks.poll(beats)
@@ -127,15 +130,17 @@ class QuorumStrategy(Strategy):
         self.synchronizer.check_timeout()
 
     def handle(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
-        state, synchronizer = self.state, self.synchronizer
+        state = self.state
+        synchronizer = self.synchronizer
         match event:
             case events.StepsDone() | events.MachineMeasured():
-                self._pace()
+                self._update_requests_for_time()
             case events.LearnerStopped(reason):
                 contributor.learner_stopped(state, reason)
             case events.FragmentInstalled():
                 contributor.installed(state, event)
-                self._pace()  # the steps that were kept may reach the window
+                # The steps that the learner has kept may already open the window.
+                self._update_requests_for_time()
                 register = state.registers[event.fragment]
                 if state.config.fills_links and register.steps >= state.window(register).opens:
                     self.announce_due(register)
@@ -213,7 +218,7 @@ class QuorumStrategy(Strategy):
 
     def announce_due(self, register: QuorumRegister) -> None:
         synchronizer = self.synchronizer_of(register)[0]
-        if synchronizer and synchronizer != self.state.me and self._reports():
+        if synchronizer and synchronizer != self.state.me and self._should_report():
             self.heartbeats.report_to(synchronizer)
 
     def subscribers(self) -> Sequence[PeerId]:
@@ -228,7 +233,7 @@ class QuorumStrategy(Strategy):
         elected = {self.synchronizer_of(r)[0] for r in held}
         others = sorted(peer for peer in elected if peer and peer != state.me)
         deputies = [] if is_sparing else self._deputies()
-        return [*(peer for peer in others if self._reports()), *deputies]
+        return [*(peer for peer in others if self._should_report()), *deputies]
 
     def leave(self) -> Sequence[PeerId]:
         for register in self.state.registers:
@@ -248,7 +253,8 @@ class QuorumStrategy(Strategy):
             return f"Training with {peers}; {speed_limit.EXPLANATION}."
         if state.trial.fragments:
             return f"Training with {peers}; this node is checking what one of them trained alone."
-        if (partners := state.merge_partners()) and all(h.is_checking for _, h in partners):
+        partners = state.merge_partners()
+        if partners and all(h.is_checking for _, h in partners):
             return (
                 f"Training with {peers}; merges wait until one has checked what was trained alone."
             )
@@ -271,18 +277,21 @@ class QuorumStrategy(Strategy):
         Invitations overtake merges where merges fill the links. Declining would cost us the
         period's work, and the round's grace window limits how long it waits for us.
         """
-        state, round_id = self.state, message.round
+        state = self.state
+        round_id = message.round
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
         if is_early and state.config.fills_links and state.ready:
-            self._early[round_id.fragment] = sender, message
-        elif report := contributor.round_opened(state, sender, message):
+            self._early_invitations[round_id.fragment] = sender, message
+            return
+        report = contributor.round_opened(state, sender, message)
+        if report:
             state.send(sender, report)
 
-    def _answer_early(self) -> None:
+    def _answer_early_invitations(self) -> None:
         """Answers the kept invitations whose base version has arrived."""
-        for fragment, (sender, message) in list(self._early.items()):
+        for fragment, (sender, message) in list(self._early_invitations.items()):
             if message.round.version <= self.state.registers[fragment].version + 1:
-                del self._early[fragment]
+                del self._early_invitations[fragment]
                 try:
                     self._round_opened(sender, message)
                 except PeerError as error:
@@ -309,19 +318,25 @@ class QuorumStrategy(Strategy):
             contributor.version_reached(self.state, register)
             learner.hand_over(self.state, register)
 
-    def _pace(self) -> None:
+    def _update_requests_for_time(self) -> None:
         """Updates our requests for time. Within the window, the synchronizer is told at once."""
-        state, news = self.state, []
-        for register in state.registers if state.config.times.slack_steps else ():
-            asked, register.asks_for_time = register.asks_for_time, self._asks_for_time(register)
+        state = self.state
+        if not state.config.times.slack_steps:
+            return
+        news = []
+        for register in state.registers:
+            had_asked = register.asks_for_time
+            register.asks_for_time = self._asks_for_time(register)
             is_open = state.local_steps(register) >= state.window(register).opens
-            if is_open and asked != register.asks_for_time:
+            if is_open and had_asked != register.asks_for_time:
                 news.append(register)
-        for register in news:  # a heartbeat has the requests of all fragments
+        # This needs a second loop, because each heartbeat carries the requests of all fragments.
+        for register in news:
             self.announce_due(register)
 
     def _asks_for_time(self, register: QuorumRegister) -> bool:
-        state, (opens, closes) = self.state, self.state.window(register)
+        state = self.state
+        opens, closes = state.window(register)
         if register.installed is None or register.installed != register.version:
             return False
         moment = Moment(
@@ -344,7 +359,7 @@ class QuorumStrategy(Strategy):
         is_due = self.state.local_steps(register) >= self.state.window(register).opens
         return is_due and not register.offer
 
-    def _reports(self) -> bool:
+    def _should_report(self) -> bool:
         """Returns whether to send our step counts to a synchronizer this time.
 
         A random `REPORTERS_MAX` members are enough to find the median.

@@ -94,8 +94,10 @@ class Synchronizer:
         timeout_s = self.timing.stall_timeout_s()
         ready = node.membership.ready(node.now, WITNESSES_MAX)
         may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
-        for register in node.registers if node.ready else ():
-            self._check_timeout(register, may_merge and node.is_due(register, ready), timeout_s)
+        if node.ready:
+            for register in node.registers:
+                is_due = may_merge and node.is_due(register, ready)
+                self._check_timeout(register, is_due, timeout_s)
         self.update_owned()
 
     def _check_timeout(self, register: QuorumRegister, due: bool, timeout_s: float) -> None:
@@ -129,7 +131,7 @@ class Synchronizer:
                 self._ask_again(register.round, sender)
         for register, attempt in zip(self.node.registers, heartbeat.attempts, strict=False):
             if heartbeat.heads[register.index].version == register.version:
-                self._agree(register, attempt)
+                self._adopt_attempt(register, attempt)
 
     def _ask_again(self, round_: Round, peer: PeerId) -> None:
         """Repeats the invitation to a live peer, since it or the answer may have been lost."""
@@ -137,21 +139,24 @@ class Synchronizer:
         if silent and self.node.now > round_.opened + REPEAT_S + self.node.membership.lag_s:
             self.node.send(peer, round_.invitation(peer))
 
-    def _agree(self, register: QuorumRegister, attempt: int) -> None:
+    def _adopt_attempt(self, register: QuorumRegister, attempt: int) -> None:
         """Adopts a higher attempt, so that members that timed out at different times agree."""
-        node, since = self.node, register.due_since
+        node = self.node
+        since = register.due_since
         late = since is not None and node.now > since + LATE_S + node.membership.lag_s
         if not late or self.timing.is_in_round(register):
             return
         seen = node.attempt(register)
         if seen < attempt <= seen + contributor.ATTEMPT_LEAP_MAX:
             term = election.term_of(register.version + 1, node.config.term_merges)
-            register.fence, register.due_since = (term, attempt), node.now
+            register.fence = (term, attempt)
+            register.due_since = node.now
             self.update_owned()
 
     def _open_what_is_due(self) -> None:
         """Opens at most one round, or sets `explanation` to why it opens none."""
-        node, times = self.node, self.node.times
+        node = self.node
+        times = self.node.times
         if not self.owned:
             self.explanation = "not the synchronizer"
             return
@@ -172,7 +177,7 @@ class Synchronizer:
         ready = node.membership.ready(node.now) if free else []
         due = [r for r in free if node.is_due(r, ready)]
         if not due:
-            self.explanation = self._why_none(free, ready)
+            self.explanation = self._why_none_is_due(free, ready)
             return
         register = min(due, key=lambda r: (r.opened_at, r.version, r.index))
         if self._gives_way(register, ready):
@@ -203,28 +208,31 @@ class Synchronizer:
             for other in node.registers
         )
 
-    def _why_none(
+    def _why_none_is_due(
         self, free: Sequence[QuorumRegister], ready: Sequence[tuple[Member, Heartbeat]]
     ) -> str:
-        node, asking = self.node, 0
+        node = self.node
+        asking = 0
         for register in free:
             learners = node.learners(register, ready)
             if any(steps >= node.window(register).opens for steps, _ in learners):
                 asking += sum(asks for _, asks in learners)
-        return (
-            f"learners put rounds off (requests: {asking})" if asking else "no fragment is due yet"
-        )
+        if asking:
+            return f"learners put rounds off (requests: {asking})"
+        return "no fragment is due yet"
 
     def _open(self, register: QuorumRegister) -> None:
         """Opens the fragment's next round, unless too few members could take part."""
-        node, chain = self.node, register.chain
+        node = self.node
+        chain = register.chain
         assert chain
         _, term, attempt = node.synchronizer_of(register)
         round_id = RoundId(register.index, chain.version + 1, term, attempt)
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
         quorum = 1 if groups or node.is_ending else node.times.quorum
-        if (num := node.count_members(invited)) < quorum:
+        num = node.count_members(invited)
+        if num < quorum:
             self.explanation = f"quorum {quorum} needed, {num} could contribute"
             return
         needs_witness = not groups and turns.needs_witness(node, register)
@@ -234,7 +242,8 @@ class Synchronizer:
             return
         self.timing.launched_at = register.opened_at = node.now
         gather_s = node.gather_s() * (GROUP_PATIENCE if groups else 1)
-        if is_dense := node.ends_dense(register):
+        is_dense = node.ends_dense(register)
+        if is_dense:
             gather_s += node.dense_gather_s * (2 if groups else 1)
         round_ = Round(
             id=round_id,
@@ -254,14 +263,16 @@ class Synchronizer:
 
     def invite(self, register: QuorumRegister, round_: Round) -> None:
         """Makes this the fragment's open round, and invites its members, which may include us."""
-        node, register.round = self.node, round_
+        node = self.node
+        register.round = round_
         for peer in round_.invited:
             if peer != node.me:
                 node.send(peer, round_.invitation(peer))
         if node.me in round_.invited:
             message = round_.invitation(node.me)
             assert isinstance(message, RoundOpened), "a synchronizer is not its own aggregator"
-            if report := contributor.round_opened(node, node.me, message):
+            report = contributor.round_opened(node, node.me, message)
+            if report:
                 self.report(node.me, report)
 
     def _groups(self, round_id: RoundId) -> Groups:
@@ -270,7 +281,8 @@ class Synchronizer:
         Members that have timed out are invited too, because in a large swarm most of them are
         alive.
         """
-        node, most = self.node, self.node.config.contributors_max
+        node = self.node
+        most = self.node.config.contributors_max
         if not self.timing.has_two_stages():
             return {}
         known = node.membership.members.values()
@@ -308,7 +320,8 @@ class Synchronizer:
 
     def _check_report(self, round_: Round, peer: PeerId, report: ContributionReady) -> None:
         """Raises PeerError unless the report could go into a valid record."""
-        node, part = self.node, Contributor(peer, report.tokens, report.steps, report.attestation)
+        node = self.node
+        part = Contributor(peer, report.tokens, report.steps, report.attestation)
         if bool(report.group) != bool(round_.groups):
             raise PeerError("a report for the other stage of the round")
         if report.group:
@@ -333,7 +346,7 @@ class Synchronizer:
         if round_ and round_.id == message.round and peer in round_.invited:
             is_witness = self.node.trust.is_witness(round_, bystander(peer, message.witness))
             round_.decline(peer, message.reason, message.witness if is_witness else None)
-            if round_.upstream:  # one member's timeout must not cost its whole group the round
+            if round_.upstream:  # One member's timeout must not cost its whole group the round.
                 return
             if message.attempt <= round_.id.attempt + contributor.ATTEMPT_LEAP_MAX:
                 register.fence = max(register.fence, (round_.id.term, message.attempt))
@@ -341,26 +354,31 @@ class Synchronizer:
     def _advance(self, register: QuorumRegister, round_: Round) -> None:
         """Moves an open round on as far as the reports, the downloads and the time allow."""
         if round_.upstream and self._is_orphaned(register, round_):
-            self._fails(register, round_, "a later attempt has begun")
+            self._fail_round(register, round_, "a later attempt has begun")
             return
         if round_.stage is RoundStage.GATHERING:
-            for peer in () if round_.upstream else round_.waiting_for:
-                if not self.node.is_alive(peer):
-                    round_.decline(peer, "died or left while the round was open")
-            if round_.bystanders and round_.reaches_quorum(self.node.now):
-                self._begin_grace(round_)
-            admitted, round_.reason = round_.decide(self.node.now)
-            if admitted is None:
-                if round_.quorum_at is not None and self.node.config.features.streams_merges:
-                    self._pull(round_, list(round_.reports))
-                return
-            if not admitted:
-                self._fails(register, round_, round_.reason)
-                return
-            self._pull(round_, admitted)
-            round_.close(admitted, round_.reason, self.node.now, self.timing.pull_s(round_))
+            self._gather(register, round_)
         if round_.stage is RoundStage.PULLING:
             self._merge_when_pulled(register, round_)
+
+    def _gather(self, register: QuorumRegister, round_: Round) -> None:
+        """Closes a gathering round, gives it up, or leaves it waiting for more reports."""
+        node = self.node
+        if not round_.upstream:
+            for peer in round_.waiting_for:
+                if not node.is_alive(peer):
+                    round_.decline(peer, "died or left while the round was open")
+        if round_.bystanders and round_.reaches_quorum(node.now):
+            self._begin_grace(round_)
+        admitted, round_.reason = round_.decide(node.now)
+        if admitted is None:
+            if round_.quorum_at is not None and node.config.features.streams_merges:
+                self._pull(round_, list(round_.reports))  # Downloads overlap the grace window.
+        elif not admitted:
+            self._fail_round(register, round_, round_.reason)
+        else:
+            self._pull(round_, admitted)
+            round_.close(admitted, round_.reason, node.now, self.timing.pull_s(round_))
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
         """Returns whether the group's synchronizer was replaced, perhaps by this node."""
@@ -381,7 +399,8 @@ class Synchronizer:
         round_ = self.node.registers[event.round.fragment].round
         if round_ and round_.id == event.round:
             report = round_.reports.get(event.peer)
-            if report and (reason := _mismatch(report, event)):
+            reason = _mismatch(report, event) if report else None
+            if reason:
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
@@ -406,22 +425,23 @@ class Synchronizer:
         num = round_.num_members if round_.groups else round_.count_members(round_.pulled)
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
         if round_.invites and num >= quorum and not round_.is_enough(round_.pulled):
-            self._fails(register, round_, "no second member was pulled")
+            self._fail_round(register, round_, "no second member was pulled")
             return
         if num < max(1, quorum):
             if open_pulls:
                 self.node.add_sync_time(self.node.now - round_.opened)
-            self._fails(register, round_, f"{num} of {quorum} needed were pulled")
+            self._fail_round(register, round_, f"{num} of {quorum} needed were pulled")
             return
         if speed_limit.defers(self.node, register, round_):
-            self._fails(register, round_, speed_limit.EXPLANATION)
+            self._fail_round(register, round_, speed_limit.EXPLANATION)
             return
         round_.stage = RoundStage.MERGING
         round_.density = self.node.density(register.index, round_.num_members, round_.is_dense)
         self.node.do(self._merge_action(register, round_))
 
     def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:
-        node, chain = self.node, register.chain
+        node = self.node
+        chain = register.chain
         assert chain
         if round_.upstream:
             return MergeGroup(round_.id, round_.parts, round_.density)
@@ -436,7 +456,8 @@ class Synchronizer:
         Another node may be leading the same round with most of the members. A quick merge of our
         few members would overwrite their work.
         """
-        node, since = self.node, register.due_since
+        node = self.node
+        since = register.due_since
         if since is not None and node.now > since + node.times.inner_steps * node.pace_s():
             return 1 if round_.is_final else node.times.quorum
         invited = sum(1 + len(members) for members in round_.groups.values())
@@ -444,11 +465,13 @@ class Synchronizer:
 
     def merged(self, event: events.RoundMerged) -> None:
         """Signs and commits the merge that the shell has made for our round."""
-        node, register = self.node, self.node.registers[event.round.fragment]
-        round_, chain = register.round, register.chain
+        node = self.node
+        register = self.node.registers[event.round.fragment]
+        round_ = register.round
+        chain = register.chain
         if not round_ or round_.id != event.round or round_.stage is not RoundStage.MERGING:
             return
-        if round_.upstream:  # the answer is for an earlier round of ours, with the same id
+        if round_.upstream:  # The answer is for an earlier round of ours that had the same id.
             return
         assert chain and chain.digest == round_.parent, "a round outlived its base"
         record = record_of(node, chain, round_, event)
@@ -469,9 +492,9 @@ class Synchronizer:
     def merge_failed(self, event: events.MergeFailed) -> None:
         register = self.node.registers[event.round.fragment]
         if register.round and register.round.id == event.round:
-            self._fails(register, register.round, event.reason)
+            self._fail_round(register, register.round, event.reason)
 
-    def _fails(self, register: QuorumRegister, round_: Round, reason: str) -> None:
+    def _fail_round(self, register: QuorumRegister, round_: Round, reason: str) -> None:
         """Gives up a round, and delays the next one, which would fail in the same way."""
         register.reopen_at = round_.opened + REOPEN_S
         if round_.upstream:
@@ -484,11 +507,13 @@ class Synchronizer:
         Their merges would be witnessed, and would outweigh everything that another member has
         trained alone in the meantime.
         """
-        node, before_s = self.node, self._awake_at_s
+        node = self.node
+        before_s = self._awake_at_s
         self._awake_at_s = node.now + node.clock_offset_s
         has_slept = self._awake_at_s - before_s > SLEPT_HEARTBEATS * node.membership.heartbeat_s
-        for register in node.registers if has_slept and node.config.by_invite else ():
-            self.give_up(register, "this node has been asleep")
+        if has_slept and node.config.by_invite:
+            for register in node.registers:
+                self.give_up(register, "this node has been asleep")
 
     def give_up(self, register: QuorumRegister, reason: str) -> None:
         """Abandons the fragment's open round, if it has one, and records the reason."""
@@ -497,14 +522,23 @@ class Synchronizer:
             return
         register.round = None
         self.node.do(DropRound(round_.id))
-        if round_.upstream:  # every group's round ends here, also after a merge
+        if round_.upstream:  # Every group's round ends here, even a successful one.
             return
-        now, tried = self.node.now, (round_.id.fragment, round_.id.version, *round_.id.fence)
-        told = [(r.fragment, r.version, r.term, r.attempt, r.reason) for r in self.node.rounds]
-        if (*tried, reason) not in told:  # it may be opened again every second
-            self.node.note(f"{round_.id} is given up: {reason}")
-        outcome = "given up", reason, now, now - round_.opened
-        self.node.rounds.append(RoundOutcome(*tried, self.node.me, (), *outcome))
+        node = self.node
+        tried = (round_.id.fragment, round_.id.version, *round_.id.fence)
+        logged = [(r.fragment, r.version, r.term, r.attempt, r.reason) for r in node.rounds]
+        if (*tried, reason) not in logged:  # The same round may fail again every second.
+            node.note(f"{round_.id} is given up: {reason}")
+        outcome = RoundOutcome(
+            *tried,
+            synchronizer=node.me,
+            contributors=(),
+            outcome="given up",
+            reason=reason,
+            at=node.now,
+            duration_s=node.now - round_.opened,
+        )
+        node.rounds.append(outcome)
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

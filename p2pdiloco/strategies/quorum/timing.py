@@ -57,7 +57,8 @@ class FixedTiming:
 
     def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
         """Returns the other members that a round may ask: those on our head."""
-        node, p = self.node, register.index
+        node = self.node
+        p = register.index
         head = (register.version, register.chain.digest if register.chain else "")
         most = INVITED_FROM * node.config.contributors_max
         heard = node.membership.recent_heartbeats(node.now, most)
@@ -66,7 +67,8 @@ class FixedTiming:
     def grace_until(self, round_: Round, quorum_s: float) -> float:
         """Returns the end of the grace window of a round that has just reached its quorum."""
         node = self.node
-        sync_s, step_s = node.clocks.sync_s.value, node.swarm_step_s()
+        sync_s = node.clocks.sync_s.value
+        step_s = node.swarm_step_s()
         return node.now + schedule.grace_s(node.config.times, step_s, quorum_s, sync_s)
 
     def pull_s(self, round_: Round) -> float:
@@ -113,7 +115,8 @@ class AdaptiveTiming(FixedTiming):
 
     def grace_until(self, round_: Round, quorum_s: float) -> float:
         """Adds the planned grace, and twice `quorum_s` for machines that encode more slowly."""
-        if not (plan := self.node.plan):
+        plan = self.node.plan
+        if not plan:
             return super().grace_until(round_, quorum_s)
         grace_s = plan.grace_s + self.node.membership.lag_s
         return self.node.now + grace_s * _patience(round_) + 2 * quorum_s

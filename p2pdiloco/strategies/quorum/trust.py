@@ -25,7 +25,8 @@ class OpenTrust:
     """Believes the members' counts, and refuses the fields that only the other policies use."""
 
     def __init__(self, node: CoreState, speeds: Speeds) -> None:
-        self.node, self._speeds = node, speeds
+        self.node = node
+        self._speeds = speeds
 
     @property
     def config(self) -> NodeConfig:
@@ -63,7 +64,8 @@ class OpenTrust:
         """Raises PeerError unless new, consecutive records have the fields of this policy."""
         if any(r.epoch or r.credentials or r.voucher or r.bystander for r in records):
             raise PeerError("a merge record for a run that counts by invite")
-        if not self.config.is_robust and (bad := [r for r in records if r.discounted]):
+        bad = [r for r in records if r.discounted]
+        if bad and not self.config.is_robust:
             raise PeerError(f"{describe(bad[0])} discounts tokens in a run that is not robust")
 
     def check_successor(self, parent: Record | None, record: Record) -> None:
@@ -75,11 +77,14 @@ class RobustTrust(OpenTrust):
 
     def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
         part = Contributor(self.node.me, report.tokens, report.steps)
-        signed = self.config.run_id, subject, part, digest, report.num_bytes
-        return replace(report, attestation=merge_limits.attest(self.node.signer, *signed))
+        attestation = merge_limits.attest(
+            self.node.signer, self.config.run_id, subject, part, digest, report.num_bytes
+        )
+        return replace(report, attestation=attestation)
 
     def check_report(self, round_: Round, part: Contributor) -> None:
-        node, run_id = self.node, self.config.run_id
+        node = self.node
+        run_id = self.config.run_id
         subject = self.subject(round_.id.fragment, round_.parent, round_.upstream or node.me)
         is_signed = merge_limits.is_attested(node.signer, run_id, subject, part)
         if not is_signed and part.peer != node.me:
@@ -90,7 +95,8 @@ class RobustTrust(OpenTrust):
 
         Suspects are screened too, so that they can clear themselves. Aggregators are not screened.
         """
-        node, parts = self.node, round_.parts
+        node = self.node
+        parts = round_.parts
         if round_.groups or not parts:
             return
         node.do(ScreenContributions(round_.id, parts))
@@ -101,23 +107,28 @@ class RobustTrust(OpenTrust):
         members = {part.peer: node.member_of(part.peer) for part in parts}
         reasons = {peer: DESCRIPTIONS[faults[m]] for peer, m in members.items() if m in faults}
         if 2 * node.count_members(reasons) > node.count_members(members):
-            reasons = {}  # a node that suspects most members is more likely wrong itself
+            reasons = {}  # A node that suspects most members is more likely to be wrong itself.
         reasons |= {peer: accusation.reason for peer, accusation in node.faulty.items()}
-        for peer in filter(reasons.__contains__, members):
-            round_.leave_out(peer, sentence(f"left out: {reasons[peer]}"))
+        for peer in members:
+            if peer in reasons:
+                round_.leave_out(peer, sentence(f"left out: {reasons[peer]}"))
 
     def norm_limit(self, chain: Chain, round_: Round) -> float:
-        density, is_final = round_.density, round_.is_final
+        density = round_.density
+        is_final = round_.is_final
         return merge_limits.norm_limit_after(chain.head, density, is_final, self.config)
 
     def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
-        merge = record.contributors, self.config, bool(round_.groups)
-        steps_max = merge_limits.steps_limit(chain.head, *merge)
-        beyond = record.tokens - steps_max * self.config.step_tokens_max
-        period_max = min(steps_max, max(merge_limits.counted_steps(*merge)))
+        parts = record.contributors
+        grouped = bool(round_.groups)
+        steps_max = merge_limits.steps_limit(chain.head, parts, self.config, grouped)
+        excess_tokens = record.tokens - steps_max * self.config.step_tokens_max
+        discount_min = merge_limits.discount_min(parts, self.config, grouped)
+        period_max = min(steps_max, max(merge_limits.counted_steps(parts, self.config, grouped)))
+        progress_before = chain.head.progress if chain.head else 0
         return replace(
-            _discounted(record, max(merged.discounted, merge_limits.discount_min(*merge), beyond)),
-            progress=min(record.progress, (chain.head.progress if chain.head else 0) + period_max),
+            _discounted(record, max(merged.discounted, discount_min, excess_tokens)),
+            progress=min(record.progress, progress_before + period_max),
             density=float(round_.density or 0),
             norm=float(merged.norm),
             norm_limit=self.norm_limit(chain, round_),
@@ -142,8 +153,10 @@ class InviteTrust(RobustTrust):
         return is_valid and not (round_.upstream or round_.groups)
 
     def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
-        node, record = self.node, super().completed(record, chain, round_, merged)
-        if len(invites := {node.invite_of(part.peer) for part in record.contributors}) == 1:
+        node = self.node
+        record = super().completed(record, chain, round_, merged)
+        invites = {node.invite_of(part.peer) for part in record.contributors}
+        if len(invites) == 1:
             record = self._of_one_member(record, chain, round_, *invites)
         record = replace(
             record,
@@ -165,7 +178,8 @@ class InviteTrust(RobustTrust):
         speed allows.
         """
         node = self.node
-        if witness := _bystander(node, round_, invite):
+        witness = _bystander(node, round_, invite)
+        if witness:
             return replace(record, bystander=witness)
         if invite != node.invite_of(node.me) and node.me not in node.faulty:
             subject = self.subject(record.fragment, record.parent, node.me)
@@ -188,8 +202,11 @@ class InviteTrust(RobustTrust):
 
 def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
     """Returns the policy of the node's run."""
-    policy = RobustTrust if node.config.is_robust else OpenTrust
-    return (InviteTrust if node.config.by_invite else policy)(node, speeds)
+    if node.config.by_invite:
+        return InviteTrust(node, speeds)
+    if node.config.is_robust:
+        return RobustTrust(node, speeds)
+    return OpenTrust(node, speeds)
 
 
 def is_lone(node: CoreState, round_: Round) -> bool:

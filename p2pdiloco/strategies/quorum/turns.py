@@ -24,7 +24,8 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
     """
     if not node.config.by_invite or not register.chain:
         return True
-    invite, elected = node.invite_of(peer), node.synchronizer_of(register)[0]
+    invite = node.invite_of(peer)
+    elected = node.synchronizer_of(register)[0]
     if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
         return True
     newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
@@ -50,7 +51,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
         register.first_try = register.version, node.now
     patience_s = node.gather_s() + 2 * min(heartbeat.step_s for heartbeat in others)
     if register.version and all(h.ready and not h.step_s for h in others):
-        patience_s /= 2  # they may hang, and would otherwise pass us over first
+        patience_s /= 2  # Their learners may hang, and they would otherwise skip us first.
     if any(heartbeat.is_checking or heartbeat.is_scoring for heartbeat in others):
         patience_s = PATIENCE_MAX_S
     return node.now < register.first_try[1] + min(patience_s, PATIENCE_MAX_S)
@@ -60,7 +61,7 @@ def _joining(node: QuorumState) -> list[Heartbeat]:
     """Returns the members that are not ready yet, and would have to check an unwitnessed merge."""
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
-    no_witnesses = node.invite_of(node.me), node.config.owner
+    ignored_invites = node.invite_of(node.me), node.config.owner
     heard = node.membership.recent_heartbeats(node.now)
-    others = (h for m, h in heard if node.invite_of(m.peer) not in no_witnesses)
+    others = (h for m, h in heard if node.invite_of(m.peer) not in ignored_invites)
     return [h for h in others if not (h.ready or h.is_checking)]

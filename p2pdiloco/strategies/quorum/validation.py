@@ -51,17 +51,21 @@ def _remember_successor(node: QuorumState, new: Sequence[Record]) -> None:
 
 def _check_each(auditor: Auditor, records: Sequence[Record]) -> None:
     """Checks each record by itself, and convicts the synchronizer of an invalid one."""
-    node, budget = auditor.node, SIGNATURES_MAX
+    node = auditor.node
+    budget = SIGNATURES_MAX
     for record in sorted(records, key=lambda r: -r.tokens):
         budget -= len(record.contributors)
-        if flaw := validation_error(record, node.config, node.signer if budget >= 0 else None):
+        signer = node.signer if budget >= 0 else None
+        flaw = validation_error(record, node.config, signer)
+        if flaw:
             auditor.convict(record, flaw)
             raise PeerError(f"a false merge record: {flaw}")
 
 
 def _check_amendment(node: QuorumState, parent: Record | None, record: Record) -> None:
     """Raises PeerError unless the record's amendment is valid. A new one enters our log."""
-    order, earlier = record.amendment, parent.amendment if parent else None
+    order = record.amendment
+    earlier = parent.amendment if parent else None
     if earlier and (not order or order.rank < earlier.rank):
         raise PeerError(f"{describe(record)} goes back behind an amendment")
     if order and order != earlier:

@@ -64,7 +64,7 @@ def should_skip_install(node: CoreState, register: FragmentProgress) -> bool:
         return False
     head = register.chain.head if register.chain else None
     if head is None or head.tokens_of(node.me):
-        return False  # It has work from before a restart, which only an install settles.
+        return False  # The merge has our work from before a restart, which only an install settles.
     has_missed = register.steps > 0 and register.installed == register.version - 1
     next_round_at = node.now + node.plan.period_s - node.plan.sync_s
     return has_missed and node.learner.stepped_at + node.update_s > next_round_at
