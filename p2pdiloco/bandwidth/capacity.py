@@ -28,12 +28,13 @@ so that the upload which outlasts a traffic shaper's burst does not time out on 
 Their sum is less than twice the last, which is what a receiver allows for one probe.
 """
 UPLOAD_BYTES_MAX = UPLOADS_KIB[-1] << 10
-BURST_RATIO, BURST_BYTES_MAX = 1.25, 256 << 10
-"""If the upload before was this much faster, a shaper's burst may have reached into the timed one,
-and another is made.
+BURST_RATIO = 1.25
+"""If the previous upload was this much faster than the timed one, the timed one is repeated.
 
-In a larger upload the rest of a burst does not matter.
+A traffic shaper's burst may have reached into it.
 """
+BURST_BYTES_MAX = 256 << 10
+"""A larger upload is not repeated, because the rest of a burst hardly affects it."""
 OTHERS_MAX = 0.2
 """The node's other writes count for at most this share of an upload, as not all are ahead of it."""
 PINGS = 3
@@ -43,8 +44,10 @@ ROUND_TRIP_MAX_S = 0.7
 
 Otherwise a peer that answers pings late could make any link look fast.
 """
-LONG_ENOUGH_S, LONG_ENOUGH_MAX_S = 0.25, 0.65
-"""An upload this long stands out from jitter, and one twice as long endangers no heartbeat."""
+LONG_ENOUGH_S = 0.25
+"""An upload of this duration stands out from jitter. A long path needs more."""
+LONG_ENOUGH_MAX_S = 0.65
+"""The most that any path needs. An upload twice as long still endangers no heartbeat."""
 WIDTH_MAX = 16
 """The most peers in one probe. Downlinks of 8 Mbit/s then add up to `CAPACITY_MAX`."""
 
@@ -71,8 +74,10 @@ BUSY_SHARE = 0.02
 Once the estimate is confirmed, even the early probes take no more than this share of the time.
 """
 
-BUDGET_PER_S, BUDGET_SHARE = 4e6 / 3600, 0.005
-"""In the long run, probes take at most 4 MB an hour, and at most this share of the link."""
+BUDGET_PER_S = 4e6 / 3600
+"""In the long run, probes take at most 4 MB an hour."""
+BUDGET_SHARE = 0.005
+"""In the long run, probes also take at most this share of the link."""
 CREDIT_S = 16 * 3600.0
 """The budget of this much time may be spent in advance, on the start and a few changes."""
 
@@ -111,8 +116,10 @@ class Probe:
         size = self.next_bytes
         assert size is not None
         self.sent_bytes += size
-        sending_s, self.round_trip_s = took_s - self.round_trip_s, min(self.round_trip_s, took_s)
-        ahead_bytes, self._other_bytes = min(OTHERS_MAX * size, self._other_bytes), other_bytes
+        sending_s = took_s - self.round_trip_s
+        self.round_trip_s = min(self.round_trip_s, took_s)
+        ahead_bytes = min(OTHERS_MAX * size, self._other_bytes)
+        self._other_bytes = other_bytes
         if size:
             self._timed(size, ahead_bytes, sending_s)
         else:
@@ -126,7 +133,9 @@ class Probe:
         had carried k pieces. The k that gives the highest rate counts, so that a slow peer hides
         nothing. The first half is left out, because a shaper's burst may have carried it.
         """
-        num_pieces, self.receivers, trips = len(self.receivers), list(took_s), self._trips_s
+        num_pieces = len(self.receivers)
+        self.receivers = list(took_s)
+        trips = self._trips_s
         trips |= {peer: min(trips.get(peer, ROUND_TRIP_MAX_S), s) for peer, s in took_s.items()}
         if not took_s:
             self.failed()
@@ -144,14 +153,17 @@ class Probe:
         rate = min(CAPACITY_MAX, carried / sending_s) if sending_s > 0 else CAPACITY_MAX
         largest = UPLOAD_BYTES_MAX // 2 if rate == CAPACITY_MAX else UPLOAD_BYTES_MAX
         had_burst = self._last_rate > BURST_RATIO * rate and size <= BURST_BYTES_MAX
-        was_repeat, self._is_repeat, self._last_rate = self._is_repeat, False, rate
+        was_repeat = self._is_repeat
+        self._is_repeat = False
+        self._last_rate = rate
         if size < largest and sending_s < self._long_enough_s() / (2 if was_repeat else 1):
             self.next_bytes = self._sizes_kib.pop(0) << 10
         elif had_burst and not was_repeat:
             self._is_repeat = True
             self.next_bytes = min(size, ceil(2 * self._long_enough_s() * rate))
         else:
-            self.rate, self.next_bytes = rate, None
+            self.rate = rate
+            self.next_bytes = None
 
     def failed(self) -> None:
         """Ends the probe after a refused or timed-out upload, which says nothing about our link."""
@@ -243,11 +255,12 @@ class CapacityMeter:
         self._best_peer = best.peer
         if not self._confirms(best.rate):
             self.estimate = best.rate
-            self._pause_s, self._alarm_pause_s = PAUSE_S, PROBE_GAP_S
+            self._pause_s = PAUSE_S
+            self._alarm_pause_s = PROBE_GAP_S
         elif now < self._started_at + EARLY_S:
             self._pause_s = max(PAUSE_S, best.sent_bytes / self.estimate / BUSY_SHARE)
         else:
-            longest_s = min(2 * self._cost_s(best), PAUSE_MAX_S)  # half the budget is for changes
+            longest_s = min(2 * self._cost_s(best), PAUSE_MAX_S)  # Half the budget is for changes.
             self._pause_s = min(PAUSE_GROWTH * self._pause_s, longest_s)
         self.latest = self.estimate
         self._alarm_pause_s = min(self._alarm_pause_s, self._pause_s / 2)

@@ -11,11 +11,10 @@ from dataclasses import dataclass
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 
-SHARE_MIN, SLOWDOWN_MAX = 8e3, 32
-"""Uplinks and users come from peers' records.
-
-Whatever they claim, a member keeps 64 kbit/s, and its own uplink divided by this.
-"""
+SHARE_MIN = 8e3
+"""A member keeps at least 64 kbit/s, whatever peers' records claim about a relay and its users."""
+SLOWDOWN_MAX = 32
+"""Likewise, a member keeps at least its own uplink divided by this."""
 
 FREE_RELAY_RATE = 500e3
 """A member plans to send at most 4 Mbit/s through free relays.
@@ -65,10 +64,12 @@ def tightest_share(
     it serves would have crossed its uplink anyway.
     """
     carried = Counter(relay for relays in routes.values() for relay in relays)
-    least, shares = max(SHARE_MIN, measured / SLOWDOWN_MAX), []
+    least = max(SHARE_MIN, measured / SLOWDOWN_MAX)
+    shares = []
     for relay, load in loads.items():
         if relay == me:
-            users, fraction = load.users & routes.keys(), 1.0
+            users = load.users & routes.keys()
+            fraction = 1.0
         else:
             users = load.users | {me} | {peer for peer in routes if relay in routes[peer]}
             fraction = carried[relay] / max(1, len(routes))
@@ -92,6 +93,6 @@ def free_relay_share(
     if not in_use:
         return None
     rate = FREE_RELAY_RATE * len(routes) / len(in_use)
-    return (
-        Share(rate, min(in_use), FREE_RELAY_RATE, 1) if rate < (measured or CAPACITY_MAX) else None
-    )
+    if rate >= (measured or CAPACITY_MAX):
+        return None
+    return Share(rate, min(in_use), FREE_RELAY_RATE, 1)

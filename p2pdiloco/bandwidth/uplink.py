@@ -35,11 +35,14 @@ HEADROOM = 0.75
 
 The rest is for messages and backlog.
 """
-GROWTH_MIN, GROWTH_MAX, GROWTH_S = 0.005, 0.05, 30.0
-"""The rate's relative growth per second while the bucket limits and nothing queues.
+GROWTH_MIN = 0.005
+"""The rate's relative growth per second while the bucket holds bodies back and nothing queues.
 
-It starts slowly, since the link was saturated at little more, and speeds up over `GROWTH_S`.
+Growth starts this slowly, because the link was saturated at little more than the current rate.
 """
+GROWTH_MAX = 0.05
+GROWTH_S = 30.0
+"""The growth speeds up to `GROWTH_MAX` over this long."""
 RATE_MIN = 16 * 1024.0
 """The lowest rate in bytes per second to which delays push it, or half the link if that is less."""
 BURST_S = 0.25
@@ -71,8 +74,10 @@ RECOVERY = 1.5
 """A rate far below the measured capacity grows by this factor each second that nothing queues."""
 BODY_SHARE = 0.9
 """Bodies fill the link up to this share of its measured capacity."""
-TURN_S, TURN_BYTES_MIN = 0.015, 1400
-"""One write takes this much of the link, or a packet."""
+TURN_S = 0.015
+"""One turn takes this much of the link's time."""
+TURN_BYTES_MIN = 1400
+"""A turn is at least one packet."""
 QUEUE_S = 0.025
 """A round's write leaves when the queue ahead of it is this short.
 
@@ -85,8 +90,9 @@ PROBE_WAIT_MAX_S = 1.5
 """A write waits at most this long for a probe, or its receiver would ask another donor."""
 SLOW_LINK = 100e3
 """Below 0.8 Mbit/s one packet is more than a turn, and a few take as long as a ping may rise."""
-SLOW_QUEUE_BYTES, SLOW_QUEUE_MAX_S = 32 * 1024, 2.0
-"""On such a link, the bodies of rounds may queue up to the lesser of these."""
+SLOW_QUEUE_BYTES = 32 * 1024
+SLOW_QUEUE_MAX_S = 2.0
+"""On a slow link, the bodies of rounds may queue up to the lesser of these two limits."""
 
 
 @dataclass(slots=True)
@@ -108,7 +114,7 @@ class Uplink:
     _filled_at: float = 0.0
     _held_back: bool = False
     """Whether the bucket has delayed a write since the rate was last adapted."""
-    _looked_at: float = -inf
+    _adapted_at: float = -inf
     _lowered_at: float = -inf
     _sent: deque[tuple[float, int]] = field(default_factory=deque)
     _best: dict[str, _Best] = field(default_factory=dict)
@@ -145,7 +151,8 @@ class Uplink:
     def measured(self, capacity: float) -> None:
         """Takes a measured capacity, which replaces the rate that delays have suggested."""
         self._measured = capacity
-        self.capacity = capacity = min(capacity, self._share)
+        capacity = min(capacity, self._share)
+        self.capacity = capacity
         if self.rate is not None:
             self.carried = capacity
             self.rate = BODY_SHARE * capacity if capacity < CAPACITY_MAX else None
@@ -211,9 +218,8 @@ class Uplink:
     def write_bytes(self, most: int) -> int:
         """Returns the bytes to write at once."""
         if self._queue_s < inf:
-            return int(
-                min(most, max(self.yield_bytes(most), self._drain_rate() * self._queue_s / 4))
-            )
+            quarter_of_queue = self._drain_rate() * self._queue_s / 4
+            return int(min(most, max(self.yield_bytes(most), quarter_of_queue)))
         return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
 
     def wait_s(self, num_bytes: int, now: float) -> float:
@@ -253,13 +259,14 @@ class Uplink:
         self._delays.append((now, delay_s))
         if delay_s <= DELAY_S:
             self._prompt_at = now
-        if now >= self._looked_at + 1.0 and not self._is_probing:
+        if now >= self._adapted_at + 1.0 and not self._is_probing:
             self._adapt(now)
-            self._looked_at = now
+            self._adapted_at = now
 
     def best_round_trip_s(self, peer: str) -> float:
         """Returns the best round trip to the peer, or infinity if none is a valid baseline."""
-        return best.took_s if (best := self._best.get(peer)) and best.took_s < BEST_MAX_S else inf
+        best = self._best.get(peer)
+        return best.took_s if best and best.took_s < BEST_MAX_S else inf
 
     def delay_s(self, now: float) -> float:
         """Returns the queueing delay, beyond what a slow link is meant to have.
@@ -294,7 +301,8 @@ class Uplink:
             return False
         if sent >= LIGHT_SHARE * (self.rate or self.capacity or CAPACITY_ASSUMED):
             return True
-        lasts, is_dangerous = now >= self._prompt_at + MEASURED_S, self.delay_s(now) > DANGEROUS_S
+        lasts = now >= self._prompt_at + MEASURED_S
+        is_dangerous = self.delay_s(now) > DANGEROUS_S
         return (lasts and is_dangerous) if self.capacity else (lasts or is_dangerous)
 
     @property
@@ -312,7 +320,9 @@ class Uplink:
         if self.delay_s(now) <= DELAY_S:
             lowered = max(lowered, PACED_HEADROOM * self._drain_rate())
         self.rate = min(self.rate or inf, max(self._rate_min, lowered))
-        self._tokens, self._filled_at, self._lowered_at = 0.0, now, now
+        self._tokens = 0.0
+        self._filled_at = now
+        self._lowered_at = now
 
     def _grow(self, now: float) -> None:
         if self.rate is None:

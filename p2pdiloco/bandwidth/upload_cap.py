@@ -182,9 +182,9 @@ class UploadCap(Generic[Ticket]):
         return max(RATE_SHARE_MIN * rate, rate - FRAMING * self._backlog / WINDOW_S)
 
     def _fill(self, now: float) -> None:
-        gained, most = self._rate * (now - self._filled_at), self._rate * BURST_S
+        gained = self._rate * (now - self._filled_at)
+        most = self._rate * BURST_S
         self._tokens = min(self._tokens + gained, most)
-        self._message_tokens = min(
-            self._message_tokens + MESSAGE_SHARE * gained, MESSAGE_SHARE * most
-        )
+        message_tokens = self._message_tokens + MESSAGE_SHARE * gained
+        self._message_tokens = min(message_tokens, MESSAGE_SHARE * most)
         self._filled_at = now

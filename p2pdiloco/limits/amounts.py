@@ -30,9 +30,11 @@ def read_number(digits: str) -> Decimal:
 
 def read_share(text: str) -> Decimal | None:
     """Parses a percentage as a fraction of 1. Returns None if the text is not a percentage."""
-    if not (found := re.fullmatch(rf"({NUMBER}) ?%", text)):
+    found = re.fullmatch(rf"({NUMBER}) ?%", text)
+    if not found:
         return None
-    if not 0 < (percent := read_number(found[1])) <= 100:
+    percent = read_number(found[1])
+    if not 0 < percent <= 100:
         raise UserError(f"expected more than 0% and at most 100%, got {text}")
     return percent / 100
 
@@ -81,7 +83,8 @@ def _scaled(found: re.Match[str], factor: int = 1) -> int:
     """Returns the amount in a match of `_AMOUNT`, multiplied by its prefix and by `factor`."""
     prefix = found[2].lower()
     base = 1024 if prefix[1:] == "i" else 1000
-    amount = read_number(found[1]) * factor * base ** (" kmgt".index(prefix[:1] or " "))
+    exponent = " kmgt".index(prefix[:1] or " ")
+    amount = read_number(found[1]) * factor * base**exponent
     if amount > AMOUNT_MAX:
         raise UserError(f"{found[0]} is more than any machine has; to lift the limit, write none")
     return int(amount)

@@ -84,11 +84,11 @@ class Power:
 def decide(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     """Returns the pause that applies now, or None if the node may run."""
     return (
-        _asked(limits, state, situation)
-        or _memory(limits, state)
-        or _traffic(limits, situation)
-        or _hours(limits, state, situation)
-        or _battery(limits, state, situation)
+        _manual_pause(limits, state, situation)
+        or _memory_pause(limits, state)
+        or _traffic_pause(limits, situation)
+        or _hours_pause(limits, state, situation)
+        or _battery_pause(limits, state, situation)
     )
 
 
@@ -127,7 +127,7 @@ def lapsed(state: PauseState, situation: Situation) -> PauseState:
     return replace(state, ignores_battery=state.ignores_battery and situation.is_on_battery)
 
 
-def _asked(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
+def _manual_pause(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     until = state.paused_until
     if not state.is_paused or (until is not None and situation.now >= until):
         return None
@@ -138,10 +138,11 @@ def _asked(limits: Limits, state: PauseState, situation: Situation) -> Pause | N
     return Pause("asked", until, f"Paused until {situation.words(until)}{more}.")
 
 
-def _memory(limits: Limits, state: PauseState) -> Pause | None:
+def _memory_pause(limits: Limits, state: PauseState) -> Pause | None:
     if limits.memory_bytes is None or state.needed_bytes <= limits.memory_bytes:
         return None
-    needed = bytes_text(-(-state.needed_bytes // NEED_STEP_BYTES) * NEED_STEP_BYTES)
+    num_steps = -(-state.needed_bytes // NEED_STEP_BYTES)  # This rounds up.
+    needed = bytes_text(num_steps * NEED_STEP_BYTES)
     return Pause(
         "memory",
         None,
@@ -150,8 +151,9 @@ def _memory(limits: Limits, state: PauseState) -> Pause | None:
     )
 
 
-def _traffic(limits: Limits, situation: Situation) -> Pause | None:
-    allowed, today = limits.traffic, situation.today
+def _traffic_pause(limits: Limits, situation: Situation) -> Pause | None:
+    allowed = limits.traffic
+    today = situation.today
     if allowed is None or used_bytes(situation.usage, today, allowed.period) < allowed.num_bytes:
         return None
     _, next_first = period_around(today, allowed.period)
@@ -160,7 +162,7 @@ def _traffic(limits: Limits, situation: Situation) -> Pause | None:
     return Pause("traffic", until, f"Paused until {situation.words(until)}: {why}.")
 
 
-def _hours(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
+def _hours_pause(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     hours = limits.hours
     if hours is None or hours.include(situation.now, situation.zone):
         return None
@@ -170,7 +172,7 @@ def _hours(limits: Limits, state: PauseState, situation: Situation) -> Pause | N
     return Pause("hours", start, f"Paused until {situation.words(start)}: its hours are {hours}.")
 
 
-def _battery(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
+def _battery_pause(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:
     if limits.runs_on_battery or state.ignores_battery or not situation.is_on_battery:
         return None
     return Pause("battery", None, "Paused until this machine is plugged in.")

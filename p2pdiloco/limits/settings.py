@@ -99,7 +99,7 @@ def _text_of(value: object) -> str:
 def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -> Limits:
     """Returns the limits with one of them set from its text."""
     lifts = text.lower() in _NO_LIMIT
-    if text == "0" and name in ("upload", "memory", "traffic"):  # elsewhere often "no limit"
+    if text == "0" and name in ("upload", "memory", "traffic"):  # Other programs mean "no limit".
         raise UserError("0 can mean no limit or nothing at all; write none, or pause the node")
     match name:
         case "upload":
@@ -120,7 +120,8 @@ def _with_limit(limits: Limits, name: str, text: str, machine: Machine | None) -
 
 
 def _read_upload(text: str) -> int:
-    if (rate := read_bits_per_s(text)) < UPLOAD_BITS_PER_S_MIN:
+    rate = read_bits_per_s(text)
+    if rate < UPLOAD_BITS_PER_S_MIN:
         raise UserError(
             f"expected at least {rate_text(UPLOAD_BITS_PER_S_MIN)}, of which heartbeats alone take "
             f"a quarter, got {rate_text(rate)}; to send nothing, pause the node"
@@ -129,7 +130,8 @@ def _read_upload(text: str) -> int:
 
 
 def _read_memory(text: str, machine: Machine | None) -> int:
-    if machine and (share := read_share(text)):
+    share = read_share(text) if machine else None
+    if machine and share:
         return max(1, int(share * machine.memory_bytes) // SIZE_BYTES_MIN) * SIZE_BYTES_MIN
     return _plausible(read_bytes(text), text)
 
@@ -161,7 +163,8 @@ def _plausible(num_bytes: int, text: str) -> int:
 def _read_threads(text: str, machine: Machine | None) -> int | None:
     if text.lower() == "auto":
         return None
-    if machine and (share := read_share(text)):
+    share = read_share(text) if machine else None
+    if machine and share:
         return max(1, int(share * machine.num_cores))
     if not text.isdecimal() or int(text) < 1:
         raise UserError(f"expected a number of threads from 1, got {text!r}")

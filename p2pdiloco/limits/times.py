@@ -70,7 +70,8 @@ def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
         raise UserError(f"{rest} has no unit; write {rest}h or {rest}min, or until 18:00")
     if re.fullmatch(r"[1-9]|1[0-2]", rest):
         raise UserError(f"until {rest} can mean {rest}am or {rest}pm; write one of those")
-    if (minute := _read_clock(rest)) is not None:
+    minute = _read_clock(rest)
+    if minute is not None:
         if words.startswith("for "):
             raise UserError(f"{rest} is a time of day; write until {rest}, or a length as in 1h30m")
         return _next_time(minute, now, zone)
@@ -90,14 +91,16 @@ def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
 
 def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
     """Formats an instant, with its day unless that is today."""
-    then, today = datetime.fromtimestamp(instant, zone), datetime.fromtimestamp(now, zone).date()
+    then = datetime.fromtimestamp(instant, zone)
+    today = datetime.fromtimestamp(now, zone).date()
     day = {0: "", 1: " tomorrow"}.get((then.date() - today).days, f" on {then:%Y-%m-%d}")
     return f"{then:%H:%M}{day}"
 
 
 def _refuse_time_or_length(text: str) -> None:
     """Raises UserError for "18h" or "18h30", which in French and German are times of day."""
-    if (found := re.fullmatch(r"([01]?[0-9]|2[0-4]) ?h ?([0-5][0-9])?", text)) is not None:
+    found = re.fullmatch(r"([01]?[0-9]|2[0-4]) ?h ?([0-5][0-9])?", text)
+    if found:
         raise UserError(
             f"until {text} can mean a time or a length; write until "
             f"{int(found[1]):02}:{found[2] or '00'}, or for {text.replace(' ', '')}"
@@ -112,9 +115,9 @@ def _read_span(text: str) -> tuple[int, int]:
         raise UserError(f"expected hours such as 22:00-07:00 or 10pm-7am, got {text!r}")
     if start == end:
         raise UserError(f"{text} starts when it ends; to run all day, write none")
-    is_open = [bool(re.fullmatch(r"(?:[1-9]|1[0-2])(?:[:.][0-9]{2})?", each)) for each in ends]
-    has_half = any(each.rstrip(".").endswith("m") for each in ends)
-    if (all(is_open) and end < start) or (any(is_open) and has_half):
+    could_be_pm = [bool(re.fullmatch(r"(?:[1-9]|1[0-2])(?:[:.][0-9]{2})?", each)) for each in ends]
+    has_am_or_pm = any(each.rstrip(".").endswith("m") for each in ends)
+    if (all(could_be_pm) and end < start) or (any(could_be_pm) and has_am_or_pm):
         raise UserError(
             f"{text} can mean morning or evening; add am or pm to both times, or write them as "
             "in 09:00-17:00"
@@ -124,9 +127,12 @@ def _read_span(text: str) -> tuple[int, int]:
 
 def _read_clock(text: str) -> int | None:
     """Returns the minutes after midnight, or None if the text does not look like a time of day."""
-    if not (found := _CLOCK.fullmatch(text)):
+    found = _CLOCK.fullmatch(text)
+    if not found:
         return _NAMED.get(text)
-    hour, minute, half = int(found[1]), int(found[2] or 0), found[3]
+    hour = int(found[1])
+    minute = int(found[2] or 0)
+    half = found[3]
     if minute > 59 or 60 * hour + minute > DAY_MINUTES or (half and not 1 <= hour <= 12):
         raise UserError(f"{text} is not a time of day")
     if half:
@@ -136,7 +142,7 @@ def _read_clock(text: str) -> int | None:
 
 def _read_length_s(text: str) -> float | None:
     """Returns the seconds in a text such as "1h30m", or None if it is not a length of time."""
-    text = re.sub(r"(?<=[0-9]h)[0-5][0-9]$", r"\g<0>m", text)  # 1h30
+    text = re.sub(r"(?<=[0-9]h)[0-5][0-9]$", r"\g<0>m", text)  # "1h30" means "1h30m".
     parts = _LENGTH.findall(text)
     if not parts or _LENGTH.sub("", text) or any(unit not in _UNIT_S for _, unit in parts):
         return None
@@ -148,7 +154,8 @@ def _next_time(minute: int, now: float, zone: tzinfo | None) -> float:
 
     A time that daylight saving time skips comes an hour later, and one that it repeats comes twice.
     """
-    today, instants = datetime.fromtimestamp(now, zone).date(), []
+    today = datetime.fromtimestamp(now, zone).date()
+    instants = []
     for days in range(3):
         local = datetime.combine(today + timedelta(days), time(*divmod(minute, 60)), zone)
         instants += [local.timestamp(), max(local.timestamp(), local.replace(fold=1).timestamp())]

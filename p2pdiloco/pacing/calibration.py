@@ -163,7 +163,7 @@ class LatencyModel:
 
     def bound_s(self, load: float, syncing: bool) -> float | None:
         """Returns the latency that the next answer exceeds with probability 5 %; None at first."""
-        latencies = self._near(load, syncing)
+        latencies = self._latencies_near(load, syncing)
         if not latencies:
             return None
         level = self.coverage[syncing].level
@@ -174,7 +174,7 @@ class LatencyModel:
 
     def late(self, load: float, syncing: bool, target_s: float) -> float | None:
         """Returns the share of the answers that exceed the target, or None without any samples."""
-        latencies = self._near(load, syncing)
+        latencies = self._latencies_near(load, syncing)
         if not latencies:
             return None
         return 1.0 - bisect_right(latencies, target_s) / len(latencies)
@@ -205,20 +205,23 @@ class LatencyModel:
         Samples are few, so each level's estimate is shrunk towards the overall estimate, which in
         turn is shrunk towards the prior.
         """
-        nums, extras = [], []
+        nums = []
+        extras = []
         for level in range(LEVELS):
-            quiet, syncing = self._cells[level, False], self._cells[level, True]
+            quiet = self._cells[level, False]
+            syncing = self._cells[level, True]
             nums.append(len(syncing) if len(quiet) else 0)
             extras.append(syncing.late(target_s) - quiet.late(target_s) if nums[-1] else 0.0)
-        overall = _drawn(fsum(map(mul, nums, extras)), sum(nums), EXTRA_GUESSED)
+        overall = _shrunk_mean(fsum(map(mul, nums, extras)), sum(nums), EXTRA_GUESSED)
         return [
-            max(EXTRA_MIN, _drawn(num * extra, num, overall))
+            max(EXTRA_MIN, _shrunk_mean(num * extra, num, overall))
             for num, extra in zip(nums, extras, strict=True)
         ]
 
-    def _near(self, load: float, syncing: bool) -> list[float]:
+    def _latencies_near(self, load: float, syncing: bool) -> list[float]:
         """Returns the sorted latencies at this load, adding those of nearby levels if too few."""
-        level, found = level_of(load), list[float]()
+        level = level_of(load)
+        found = list[float]()
         for distance in range(LEVELS):
             for near in sorted({level - distance, level + distance} & _ALL_LEVELS):
                 found += self._cells[near, syncing].ordered
@@ -241,7 +244,7 @@ class LatencyModel:
             self._cells[level_of(answer.load), False].add(answer.latency_s)
 
 
-def _drawn(total: float, num: int, towards: float) -> float:
+def _shrunk_mean(total: float, num: int, towards: float) -> float:
     """Returns the mean of `num` values, as if there had been `GUESS_ANSWERS` more at `towards`."""
     return (total + GUESS_ANSWERS * towards) / (num + GUESS_ANSWERS)
 

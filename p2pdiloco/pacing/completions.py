@@ -55,12 +55,14 @@ class CompletionLog:
         self._worked_at = now
 
     def progressed(self, number: int, num_tokens: int, now: float) -> None:
-        if request := self._open.get(number):
+        request = self._open.get(number)
+        if request:
             request.num_tokens += num_tokens
             self._worked_at = now
 
     def finished(self, number: int, prompt_tokens: int, now: float) -> None:
-        if request := self._open.pop(number, None):
+        request = self._open.pop(number, None)
+        if request:
             tokens = max(1, request.num_tokens) + PROMPT_TOKEN_WEIGHT * prompt_tokens
             self._finished.append((request, now, (now - request.asked_at) / tokens))
 
@@ -80,7 +82,8 @@ class CompletionLog:
             LatencySample(token_s, request.load, met_sync(request.asked_at, at))
             for request, at, token_s in self._finished
         )
-        rate, self._num_asked = self._num_asked / spent_s, 0
+        rate = self._num_asked / spent_s
+        self._num_asked = 0
         self._finished.clear()
         self._undisturbed_s.extend(answer.latency_s for answer in answers if not answer.syncing)
         if not self._undisturbed_s or now > self._worked_at + IDLE_S:

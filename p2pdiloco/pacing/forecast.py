@@ -94,7 +94,8 @@ class SyncProfile:
 
     def weights(self) -> list[float]:
         """Returns the relative share of late answers in each second of a sync. Their mean is 1."""
-        answers, late = Counter[int](), Counter[int]()
+        answers = Counter[int]()
+        late = Counter[int]()
         for second, num_answers, num_late in self._seconds:
             answers[second] += num_answers
             late[second] += num_late
@@ -158,14 +159,17 @@ class LoadForecast:
         costs = self._costs(extra_late)
         rows = [second.features for second in self._seconds][: len(costs)]
         regression = _Regression(rows)
-        self._weights, self._unfitted_s = [regression.fit(costs)], 0
-        predicted, outcomes = [_dot(row, self._weights[0]) for row in rows], costs
+        self._weights = [regression.fit(costs)]
+        self._unfitted_s = 0
+        predicted = [_dot(row, self._weights[0]) for row in rows]
+        outcomes = costs
         for shorter_s, wait_s in pairwise(WAITS_S):
             if wait_s > len(costs) / 2:
                 break
             skipped = wait_s - shorter_s
             waited = outcomes[skipped:] + outcomes[-skipped:]
-            self._weights.append(weights := regression.fit(waited))
+            weights = regression.fit(waited)
+            self._weights.append(weights)
             outcomes = [
                 cost if now <= _dot(row, weights) else later
                 for row, now, cost, later in zip(rows, predicted, costs, waited, strict=True)
@@ -177,20 +181,22 @@ class LoadForecast:
             return None
         features = self._seconds[-1].features
         usable = self._weights[: bisect_right(WAITS_S, max(1.0, left_s))]
-        now, later = (max(0.0, _dot(features, weights)) for weights in (usable[0], usable[-1]))
+        now = max(0.0, _dot(features, usable[0]))
+        later = max(0.0, _dot(features, usable[-1]))
         return Prospect(now, later)
 
     def _costs(self, extra_late: Sequence[float]) -> list[float]:
         """Returns the answers that a sync would have made late, for each past starting second."""
         weights = self._sync.weights()
         arrived = [extra_late[s.level] * s.rate for s in self._seconds]
-        return [
-            weights[0] * extra_late[second.level] * second.active
-            + _dot(weights, arrived[first : first + len(weights)])
-            for first, second in zip(
-                range(1, len(arrived) - len(weights) + 1), self._seconds, strict=False
-            )
-        ]
+        costs = []
+        for first, second in zip(
+            range(1, len(arrived) - len(weights) + 1), self._seconds, strict=False
+        ):
+            in_progress = weights[0] * extra_late[second.level] * second.active
+            arriving = _dot(weights, arrived[first : first + len(weights)])
+            costs.append(in_progress + arriving)
+        return costs
 
 
 class _Regression:

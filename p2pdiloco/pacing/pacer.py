@@ -89,20 +89,25 @@ class Pacer:
     @property
     def forecast(self) -> Forecast | None:
         """The effect of a sync now; None without a local server or enough samples."""
-        if (served := self.served) is None:
+        served = self.served
+        if served is None:
             return None
         return self.model.forecast(served.load, served.rate, served.target_s)
 
     def measured(self, pressure: Pressure, served: Served | None) -> None:
         """Takes the measurements of the last second."""
-        self.pressure, self.served = pressure, served
+        self.pressure = pressure
+        self.served = served
         if served is None:
             return
         if served.per_token != self._per_token:
             self._change_source()
         for answer in served.answers:
             self.model.add(answer)
-        if isinstance(self.policy, Calibrated) and (forecast := self.forecast):
+        if not isinstance(self.policy, Calibrated):
+            return
+        forecast = self.forecast
+        if forecast:
             self.policy.history.add(forecast.cost)
             load_forecast = self.policy.load_forecast
             load_forecast.add(
@@ -136,4 +141,5 @@ class Pacer:
         self._per_token = not self._per_token
         self.model, self._other_model = self._other_model, self.model
         if isinstance(self.policy, Calibrated):
-            self.policy.history, self.policy.load_forecast = CostHistory(), LoadForecast()
+            self.policy.history = CostHistory()
+            self.policy.load_forecast = LoadForecast()

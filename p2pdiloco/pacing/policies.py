@@ -101,7 +101,8 @@ class Policy(Protocol):
 
 def decide(policy: Policy, moment: Moment) -> Decision:
     """Returns the policy's decision, clamped to the window."""
-    steps, left = moment.steps, moment.closes - moment.steps
+    steps = moment.steps
+    left = moment.closes - moment.steps
     if steps < moment.opens:
         return Decision(False, f"{steps} of {moment.opens} steps are done", left)
     if left <= 0:
@@ -257,7 +258,8 @@ class Calibrated:
                 f"answers should stay below {1e3 * forecast.bound_s:.0f} ms during a sync, "
                 f"{1e3 * forecast.target_s:.0f} are allowed"
             )
-        if prospect := self.load_forecast.prospect(moment.left_s):
+        prospect = self.load_forecast.prospect(moment.left_s)
+        if prospect:
             return prospect.now <= prospect.later + GAIN_MIN, (
                 f"a sync now should make {prospect.now:.2f} answers late, "
                 f"a later one {prospect.later:.2f}"

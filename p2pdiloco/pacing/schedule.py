@@ -69,10 +69,10 @@ class Clocks:
 
 def self_weighted_median(amounts: Sequence[float], share: float = 0.5) -> float:
     """Returns the largest amount that, with all larger ones, makes up this share of the sum."""
-    ordered, part = sorted(amounts, reverse=True), share * sum(amounts)
-    return next(
-        each for each, sum_ in zip(ordered, accumulate(ordered), strict=True) if sum_ >= part
-    )
+    ordered = sorted(amounts, reverse=True)
+    needed = share * sum(amounts)
+    running_sums = zip(ordered, accumulate(ordered), strict=True)
+    return next(amount for amount, total in running_sums if total >= needed)
 
 
 def steps_due(times: SyncTimes, fragment: int, version: int) -> int:

@@ -48,11 +48,12 @@ DIVIDED_MIN_S = 2.0
 
 Each round also costs processor time and disk writes.
 """
-PACE_SHARE, PACE_SHARE_DIVIDED = 1 / 2, 0.3
-"""The fastest learners with this share of the throughput set the pace.
+PACE_SHARE = 1 / 2
+"""The fastest learners that together have this share of the throughput set the pace."""
+PACE_SHARE_DIVIDED = 0.3
+"""Replaces `PACE_SHARE` if the batch is divided.
 
-Where the batch is divided, the others keep the work that misses a round, so fewer need to be
-awaited.
+Learners then keep the work that misses a round, so a round needs to wait for fewer of them.
 """
 EMBEDDING_FACTOR_MAX = 8.0
 """A small embedding is sent at up to this multiple of the other fragments' density."""
@@ -74,12 +75,14 @@ That applies only if the batch is divided.
 """
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for a shorter one is cheaper than snapshots."""
-UPLINK_ASSUMED, SLOWER_UPLINK_MAX = 625e3, 4
-"""A dense merge allows for 5 Mbit/s if no uplink is known, and for one that is at most this many
-times slower than the median.
-"""
-STEP_MIN_S, UPLINK_MIN = 1e-4, 8e3
-"""Lower bounds on the step times and uplinks that peers claim, which are divided by."""
+UPLINK_ASSUMED = 625e3
+"""The bytes per second, 5 Mbit/s, that are assumed for an uplink that is not known."""
+SLOWER_UPLINK_MAX = 4
+"""A dense merge allows for an uplink that is at most this many times slower than the median."""
+STEP_MIN_S = 1e-4
+"""A lower bound on the step times that peers claim, because the plan divides by them."""
+UPLINK_MIN = 8e3
+"""A lower bound on the uplinks that peers claim, in bytes per second, for the same reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,10 +244,11 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     pace_s = pace_of(measured.steps_s, pace_share)
     fills_links = measured.scale and payloads.density and measured.uplinks
     budget = _budget_of(least, payloads, measured) if fills_links else None
-    least_s = _least_s(least, budget, measured, pace_s)
-    period_s, period_reason = least_s, "fixed, because the run paces its merges"
+    least_s = _shortest_period_s(least, budget, measured, pace_s)
+    period_s = least_s
+    period_reason = "fixed, because the run paces its merges"
     if payloads.features.always_fills_links or not least.slack_steps:
-        bounds = _bounds(least, budget, payloads, measured, pace_s)
+        bounds = _period_bounds(least, budget, payloads, measured, pace_s)
         period_s, period_reason = max((least_s, "the fewest steps that the run allows"), *bounds)
     density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
@@ -323,9 +327,11 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
         return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
 
     own = max(scale.own_least_steps, batch_factor(scale.own_step_s) if scale.own_step_s else 1)
-    batches, run_steps = own / scale.batch_steps, scale.run_s / plan.pace_s
+    batches = own / scale.batch_steps
+    run_steps = scale.run_s / plan.pace_s
     if not scale.rates_follow_length:
-        batches, run_steps = scaling.rated_batches(batches, run_steps), math.inf
+        batches = scaling.rated_batches(batches, run_steps)
+        run_steps = math.inf
     members = scale.effective_members if scale.rates_follow_members else 1.0
     return replace(
         plan,
@@ -374,7 +380,7 @@ def _name_of_planned_uplink(measured: Measurements) -> str:
     return "the median uplink" if is_median else "the swarm's forwarding rate"
 
 
-def _least_s(
+def _shortest_period_s(
     least: SyncTimes, budget: LinkBudget | None, measured: Measurements, pace_s: float
 ) -> float:
     """Returns the time of H updates, which is the shortest period.
@@ -382,7 +388,8 @@ def _least_s(
     With a divided batch, the smaller updates count only as far as the links have room for that many
     rounds.
     """
-    steps_s, scale = least.inner_steps * pace_s, measured.scale
+    steps_s = least.inner_steps * pace_s
+    scale = measured.scale
     if scale is None:
         return steps_s
     room_s = budget.period_s(DENSITY_FILLED, _planned_uplink(measured)) if budget else math.inf
@@ -390,7 +397,7 @@ def _least_s(
     return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
 
 
-def _bounds(
+def _period_bounds(
     least: SyncTimes,
     budget: LinkBudget | None,
     payloads: Payloads,
@@ -403,9 +410,8 @@ def _bounds(
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
     scale = measured.scale
     if scale and scale.batch_steps > 1 and not payloads.features.keeps_fast_pace:
-        slow_s = max(
-            each for each in (pace_s, *measured.steps_s) if each <= INCLUDED_RATIO * pace_s
-        )
+        slow_max_s = INCLUDED_RATIO * pace_s
+        slow_s = max(each for each in (pace_s, *measured.steps_s) if each <= slow_max_s)
         if slow_s > SLOW_RATIO * pace_s:
             included_s = hidden_s + scale.pace_least_steps * slow_s
             bounds.append((included_s, "lengthened, so that slow learners are in every round"))
@@ -424,7 +430,8 @@ def _bounds(
 
 def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
     """Returns the period that a dense payload needs on the slowest uplink, and its reason."""
-    uplink, size = slowest_awaited(measured), payloads.dense_bytes
+    uplink = slowest_awaited(measured)
+    size = payloads.dense_bytes
     period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
     return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"
 
@@ -440,7 +447,8 @@ def _density(
 
     An uplink above the planned one is not filled, because all members have to download our values.
     """
-    density, own = payloads.density, measured.own_uplink
+    density = payloads.density
+    own = measured.own_uplink
     if density is None:
         return None, "the run's codec is dense"
     if not own:

@@ -48,7 +48,8 @@ class BatchRule:
         """
         if math.isinf(cost.overhead_s):
             return self.batch_steps
-        most, steps = self.most_steps(run_steps), 1
+        most = self.most_steps(run_steps)
+        steps = 1
         while 2 * steps <= most and self._gains_by_doubling(steps, cost, members):
             steps *= 2
         return steps

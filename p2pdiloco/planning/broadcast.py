@@ -35,7 +35,8 @@ def fastest_tree(uplinks: Sequence[float], num_bytes: float, hop_s: float = HOP_
     rate = highest_rate(uplinks)
     candidates = []
     while True:
-        if tree := _tree_at(rate, uplinks):
+        tree = _tree_at(rate, uplinks)
+        if tree:
             copy_s = max(len(tree[i]) * num_bytes / up for i, up in enumerate(uplinks) if up)
             depth = _depth_of(tree)
             candidates.append((copy_s + depth * hop_s, tree))

@@ -233,7 +233,8 @@ def next_local_evaluation(facts: LocalFacts, now: float) -> Decision:
         return Decision(Job.BASE, "nobody else can evaluate the base on this member's data")
     if not facts.has_stepped_enough and now < facts.last_point_at + LOCAL_PERIOD_S:
         return Decision(None, "the last evaluation is recent")
-    num_reserved = 1 if facts.is_lent else 0  # the best model rests on the bootstrap peer's curve
+    # A lent learner reserves time for the bootstrap peer's curve, which picks the best model.
+    num_reserved = 1 if facts.is_lent else 0
     if not facts.costs.affords((1 + num_reserved) * FULL_SAMPLE):
         return Decision(None, "the next evaluation waits for its share of the training time")
     return Decision(Job.CURVE, "the model has changed")
@@ -257,7 +258,7 @@ def expected_points(run_s: float, evaluation_s: float) -> int:
     """Forecasts the points of the curve between the base and the final model."""
     num_due = math.ceil(max(1 / POINT_PROGRESS, run_s / POINT_PERIOD_S))
     num_paid = round(time_share(run_s) * run_s / evaluation_s) if evaluation_s else math.inf
-    return int(max(0, min(num_due - 1, num_paid - 2)))  # the last comes with the end
+    return int(max(0, min(num_due - 1, num_paid - 2)))  # The last point is the final model.
 
 
 def learner_check_period_s(check_s: float) -> float:

@@ -43,11 +43,11 @@ def hidden_s(sync_s: float, pace_s: float) -> float:
 
 def link_s(num_values: int, density: float, uplink: float) -> float:
     """Returns the shortest period that suits this uplink, in bytes per second."""
-    upload_s, sparsest_s = (
-        COPIES * sparse_bytes(num_values, each) / uplink / LINK_SHARE
-        for each in (density, DENSITY_MIN)
-    )
-    return min(upload_s, max(sparsest_s, PERIOD_LONG_S))
+
+    def period_s(each: float) -> float:
+        return COPIES * sparse_bytes(num_values, each) / uplink / LINK_SHARE
+
+    return min(period_s(density), max(period_s(DENSITY_MIN), PERIOD_LONG_S))
 
 
 def density_for(
@@ -59,7 +59,8 @@ def density_for(
     spare = min(period_s, SPARE_PERIOD_S) / COPIES * min([uplink * LINK_SHARE_SPARE, *uplinks])
     reason = f"the run's setting; it fits this uplink of {mbit_s_of(uplink)}"
     while density / 2 >= DENSITY_MIN and sparse_bytes(num_values, density) > room:
-        density, reason = density / 2, f"lowered to fit this uplink of {mbit_s_of(uplink)}"
+        density = density / 2
+        reason = f"lowered to fit this uplink of {mbit_s_of(uplink)}"
     while 2 * density <= DENSITY_MAX and sparse_bytes(num_values, 2 * density) <= spare:
         density *= 2
         reason = f"raised, because this uplink of {mbit_s_of(uplink)} has room"

@@ -19,12 +19,13 @@ DOMINANT_SHARE = 0.5
 
 Both limits then rise in proportion to that member's share, to at most twice their value.
 """
-MEMBERS_EXPONENT, MEMBERS_EXPONENT_DIVIDED = 2 / 3, 0.9
-"""On free links, n members learn about n to this power times as fast as one, with whole and with
-divided batches.
-"""
-FEW_MEMBERS, FURTHER_EXPONENT_DIVIDED = 4.0, 0.4
-"""Beyond so many members a divided batch gains only by this power, as fitted to eight."""
+MEMBERS_EXPONENT = 2 / 3
+"""On unlimited links, n members learn about n to this power times as fast as one."""
+MEMBERS_EXPONENT_DIVIDED = 0.9
+"""Replaces `MEMBERS_EXPONENT` if the batch is divided."""
+FEW_MEMBERS = 4.0
+FURTHER_EXPONENT_DIVIDED = 0.4
+"""Beyond `FEW_MEMBERS`, a divided batch gains only by this power, as fitted to eight members."""
 WORTH_MIN_DIVIDED = 0.6
 """The speed-up of a divided batch on the slowest links. With whole batches it is 1."""
 TURNOVERS_HALF = 12.0
@@ -139,7 +140,7 @@ class GainEstimate:
         """The basis of the margin, in words."""
         if self.num_merges is None:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
-        merges = max(1, round(self.num_merges))  # the end of a run brings one
+        merges = max(1, round(self.num_merges))  # The end of a run always brings one merge.
         has = f"about {_rough(merges)} merge{'s' if merges > 1 else ''} per fragment"
         is_cause = self._strictness > 1 if self.speed_up is None else self.is_dominated
         percent = 100 * self.fastest_share
@@ -148,7 +149,8 @@ class GainEstimate:
             speed = f"{rounded_down(self.speed_up)} times that one's speed"
             return f"the whole run has {has}, which makes for about {speed}{dominance}"
         needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
-        if (bits := self.bits_per_parameter) is not None:
+        bits = self.bits_per_parameter
+        if bits is not None:
             has += f" and {_rough(bits)} bits of uplink per trained parameter"
             needs += f" and {_rough(BITS_PER_PARAMETER_MIN * self._strictness)} bits"
         return f"the whole run has {has}; a swarm begins to gain at roughly {needs}{dominance}"
@@ -166,16 +168,20 @@ class GainWarning:
         self.poor: GainEstimate | None = None
         """The estimate to warn of. It changes at most once in `STEADY_S`."""
         self.newest: GainEstimate | None = None
-        self._was_poor, self._since = False, -math.inf
+        self._was_poor = False
+        self._since = -math.inf
 
     def add(self, now: float, estimate: GainEstimate | None) -> None:
         """Records an estimate, which is None while there is nothing to estimate."""
         self.newest = estimate
-        is_poor = estimate is not None and estimate.margin < (ALL_CLEAR_MARGIN if self.poor else 1)
+        margin_needed = ALL_CLEAR_MARGIN if self.poor else 1
+        is_poor = estimate is not None and estimate.margin < margin_needed
         if is_poor != self._was_poor:
-            self._was_poor, self._since = is_poor, now
+            self._was_poor = is_poor
+            self._since = now
         elif now - self._since >= STEADY_S:
-            self.poor, self._since = estimate if is_poor else None, now
+            self.poor = estimate if is_poor else None
+            self._since = now
 
 
 def effective_members_of(speeds: Sequence[float]) -> float:

@@ -8,7 +8,8 @@ up the rest of the uplink.
 import math
 from dataclasses import dataclass
 
-DENSITY_MIN, DENSITY_MAX = 1 / 256, 1 / 4
+DENSITY_MIN = 1 / 256
+DENSITY_MAX = 1 / 4
 DENSITY_STEP = 2**-0.25
 """Planned densities lie on a scale with four steps to each doubling."""
 DENSE = 1.0
@@ -28,8 +29,10 @@ PERIOD_LONG_S = 40.0
 Beyond it payloads become sparser instead, because frequent sparse merges train better than rare
 dense ones.
 """
-ROUND_BYTES, MESSAGE_SHARE = 1200, 0.15
-"""The messages that a member sends for one round, and the share of its uplink that they get."""
+ROUND_BYTES = 1200
+"""The size of the messages that a member sends for one round."""
+MESSAGE_SHARE = 0.15
+"""The share of an uplink that those messages may take."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -52,11 +52,14 @@ def plan_waits(
         has_spreader=False,
     )
     uplink = min(adaptive.slowest_awaited(measured), measured.own_uplink or math.inf)
-    size, density, reason = payloads.dense_bytes or payloads.num_values, None, "the codec is dense"
+    size = payloads.dense_bytes or payloads.num_values
+    density = None
+    reason = "the codec is dense"
     wait_s = FLIGHT_SHARE * budget.period_for(size, size, uplink) if num_members > 1 else 0.0
     allowed_s = max(WAIT_MIN_S, WAIT_SHARE * work_s)
     if payloads.density and wait_s <= allowed_s:
-        density, reason = DENSE, "all, since their uploads hold up a step only briefly"
+        density = DENSE
+        reason = "all, since their uploads hold up a step only briefly"
     elif payloads.density:
         density = max(payloads.density, budget.density(allowed_s / FLIGHT_SHARE, uplink))
         wait_s = FLIGHT_SHARE * budget.period_s(density, uplink)

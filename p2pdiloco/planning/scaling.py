@@ -106,6 +106,5 @@ def rate_factor(batch_factor: float, members: float, run_steps: float = math.inf
     The rates are tuned for `STEPS_PER_RUN` steps or more.
     """
     shortness = min(SHORTNESS_MAX, max(1.0, STEPS_PER_RUN / max(1.0, run_steps)))
-    return round(
-        math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25), 1
-    )
+    factor = math.pow(batch_factor, 0.4) * math.pow(members, 0.2) * math.pow(shortness, 0.25)
+    return round(factor, 1)
