@@ -78,6 +78,7 @@ RENAMED = {
     "protocol.state:AT_ONCE_MAX": "strategies.quorum.state:AT_ONCE_MAX",
     "protocol.state:DEAD_ENDS_MAX": "strategies.quorum.state:DEAD_ENDS_MAX",
     "protocol.state:DRAWINGS_KEPT": "strategies.quorum.state:DRAWINGS_KEPT",
+    "protocol.state:NET_STEP_SMOOTHING": "protocol.state_parts:NET_STEP_SMOOTHING",
     "protocol.state:NUM_DEPUTIES": "strategies.quorum.state:NUM_DEPUTIES",
     "protocol.state:NodeState": "strategies.quorum.state:QuorumState",
     "protocol.state:Post": "Lease",

@@ -1,7 +1,8 @@
 """The state that all parts of a node's core share, and the questions that they ask of it.
 
 `CoreState` holds the fragments, the membership and the ledger, and collects the actions that the
-parts request. A strategy may extend it, as `QuorumState` does.
+parts request. The state of single components, such as the learner or the end of the run, is defined
+in `state_parts.py`. A strategy may extend `CoreState`, as `QuorumState` does.
 """
 
 import random
@@ -15,20 +16,20 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.pacer import Pacer
-from p2pdiloco.pacing.schedule import Average, Clocks, SyncTimes
+from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.planning.adaptive import STEP_MIN_S, RoundPlan
 from p2pdiloco.planning.batch import UpdateCost
-from p2pdiloco.protocol.actions import Action, Note, Send, SteerLearner
+from p2pdiloco.protocol.actions import Action, Note, Send
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.credentials import Credential
-from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger, Totals
+from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import Record, Signer
 from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Member, Membership
-from p2pdiloco.protocol.orders import Amendment, Order, OrderLog, targets_of
+from p2pdiloco.protocol.orders import Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.state_parts import LearnerView, LineageChange, RunEnd, Standstill, Trial
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, head_of
@@ -54,8 +55,6 @@ ASIDE_S = 600.0
 """A node on which the owner's code fails stays out of the rounds for this long."""
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
-NET_STEP_SMOOTHING = 1 / 16
-"""The weight of a new step time in `net_step_s`, so that a few long examples change no batch."""
 REFUSALS_KEPT = 64
 """The most reasons for refusals that are kept, since they may quote peers.
 
@@ -90,115 +89,6 @@ class RoundOutcome:
     reason: str
     at: float
     duration_s: float | None
-
-
-@dataclass
-class Trial:
-    """The trial of unwitnessed work that is under way. Only `ModelCheck` changes it."""
-
-    heads: dict[int, Head] = field(default_factory=dict)
-    """For each fragment that is following unchecked work, its head before that work."""
-    unchecked: dict[str, Record] = field(default_factory=dict)
-    """The records of the unchecked work, by digest."""
-    awaited: set[int] = field(default_factory=set)
-    """The fragments whose unwitnessed work has yet to be fetched."""
-    is_put_off: bool = False
-    """Whether the check waits for this node's learner, which is paused, idle or starting."""
-    refusal: str = ""
-    """Why this node last refused unwitnessed work.
-
-    A passed trial or a witnessed merge clears it.
-    """
-    refuses_until: float = float("-inf")
-    """Until when heartbeats say that this node refuses some unwitnessed work."""
-
-    @property
-    def fragments(self) -> set[int]:
-        """The fragments on trial, which take no part in rounds."""
-        return self.heads.keys() | self.awaited
-
-
-@dataclass(kw_only=True)
-class LineageChange:
-    """The replacement of this node's model by another lineage. `LineageChanges` maintains it."""
-
-    tokens_before: int
-    """The merged tokens of the old model."""
-    epoch: int | None
-    """The epoch of the old model, or None if the owner's rollback has ruled that model out."""
-    active_at: float
-    """When a missing fragment was last being fetched, or was last offered by a member."""
-    donor: PeerId | None = None
-    has_arrived: dict[int, bool] = field(default_factory=dict)
-    """For each fragment that has begun to move, whether it has reached its donor's head."""
-    judged: set[int] = field(default_factory=set)
-    """The fragments for which the donor has sent its records."""
-    is_given_up: bool = False
-    """Whether the node is returning to the old model."""
-
-
-@dataclass
-class LearnerView:
-    """What the core knows about its learner and has told it. `learner.py` maintains most of it."""
-
-    stepped_at: float = float("-inf")
-    """When the learner last finished a step, or was last known to be waiting."""
-    is_resting: bool = False
-    """Whether the learner has used up its `Allowance` or ended its loop, and waits for a merge."""
-    busy_until: float = float("-inf")
-    """The expected end of the update that was under way when the learner was told to rest."""
-    scoring_since: float | None = None
-    """When the learner's current evaluation began, or None if it is not evaluating."""
-    excused_until: float = float("-inf")
-    """Until when heartbeats say that the learner is evaluating; see `learner.scoring_changed`."""
-    batches_tag: int = 0
-    """A digest of the first batches of an attached script; 0 if there is none."""
-    at_loop_end: Totals | None = None
-    """The ledger after an attached script's last step, until that script has left."""
-    amendment: Amendment = field(default_factory=Amendment)
-    steering: SteerLearner = field(default_factory=SteerLearner)
-    overhead_s: float = 0.0
-    """The fixed cost of an update, which does not grow with its batch."""
-    net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
-    """The average time of a step without that fixed cost."""
-    run_tokens: float = 0.0
-    """The progress that the learning rates follow: merged plus estimated unmerged tokens."""
-
-
-@dataclass
-class Standstill:
-    """Whether the learner is stalled, and its last sign of life. `standstill.py` maintains it."""
-
-    is_stalled: bool = False
-    active_at: float = 0.0
-    step_s_before: float = 0.0
-    """The step time from before the stall, which is restored afterwards."""
-
-
-@dataclass
-class RunEnd:
-    """How far this node has come in ending the run. `Ending` maintains it."""
-
-    stage: EndStage = EndStage.TRAINING
-    since: float | None = None
-    """When the node left `EndStage.TRAINING`."""
-    agreed: list[str] = field(default_factory=list)
-    """The digests of the heads that another node was last seen to end with."""
-    confirmed: list[str] = field(default_factory=list)
-    """The digests of the heads that a node on another machine was last seen to end with."""
-    sealed_by: PeerId | None = None
-    """The bootstrap peer, once it holds the final model. No other peer is followed then."""
-
-    @property
-    def is_drained(self) -> bool:
-        """Whether the last work is merged, and no better model than ours is known."""
-        return self.stage in (EndStage.COMPARING, EndStage.FINISHED)
-
-    def forget_agreement(self) -> None:
-        """Forgets who has ended with which model, because the run has moved on from it."""
-        self.agreed = []
-        self.confirmed = []
-        self.sealed_by = None
 
 
 Lease = tuple[PeerId | None, int, int]
