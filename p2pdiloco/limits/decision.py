@@ -169,7 +169,8 @@ def _hours_pause(limits: Limits, state: PauseState, situation: Situation) -> Pau
     start = hours.next_start(situation.now, situation.zone)
     if start == state.early_for:
         return None
-    return Pause("hours", start, f"Paused until {situation.words(start)}: its hours are {hours}.")
+    why = f"this node runs only during {hours}"
+    return Pause("hours", start, f"Paused until {situation.words(start)}: {why}.")
 
 
 def _battery_pause(limits: Limits, state: PauseState, situation: Situation) -> Pause | None:

@@ -252,7 +252,7 @@ class Calibrated:
         forecast = moment.forecast
         if forecast is None or not self.history.costs:
             sync, reason = self.gate.judge(moment)
-            return sync, f"nothing that serves here tells of it; {reason}"
+            return sync, f"no server here has been measured; {reason}"
         if forecast.bound_s <= forecast.target_s:
             return True, (
                 f"answers should stay below {1e3 * forecast.bound_s:.0f} ms during a sync, "
@@ -267,8 +267,8 @@ class Calibrated:
         waiting = self.history.expected(moment.left_s)
         cost = f"a sync now would make {forecast.cost:.2f} answers late per second"
         if forecast.cost <= waiting:
-            return True, f"{cost}, no more than waiting promises"
-        return False, f"{cost}, {waiting:.2f} may be expected of waiting"
+            return True, f"{cost}, and waiting would not do better"
+        return False, f"{cost}, and a later one about {waiting:.2f}"
 
 
 # -------------------------------------------------------------------- the baseline

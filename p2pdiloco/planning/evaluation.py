@@ -279,7 +279,7 @@ def _wanted_evaluation(facts: Facts, costs: Costs, now: float) -> Decision:
     sample_share = _sample_share(facts, costs)
     if facts.is_training and not facts.has_base_failed:
         if not facts.has_base:
-            return Decision(Job.BASE, "the base has no score", sample_share)
+            return Decision(Job.BASE, "the base has not been evaluated", sample_share)
         if sample_share != facts.sample_share:
             return Decision(Job.BASE, "the run's length calls for another sample", sample_share)
     if not facts.has_new_model:

@@ -146,8 +146,8 @@ class GainEstimate:
         percent = 100 * self.fastest_share
         dominance = f", since one member does {percent:.0f} % of the work" if is_cause else ""
         if self.speed_up is not None:
-            speed = f"{rounded_down(self.speed_up)} times that one's speed"
-            return f"the whole run has {has}, which makes for about {speed}{dominance}"
+            speed = f"{rounded_down(self.speed_up)} times the fastest machine's speed"
+            return f"the whole run has {has}, which gives about {speed}{dominance}"
         needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
         bits = self.bits_per_parameter
         if bits is not None:

@@ -245,7 +245,7 @@ class Ending:
         if self.is_confirmed:
             return "other nodes have confirmed the final model"
         if self.is_final:
-            return "only the nodes of this machine have ended with this model"
+            return "only nodes on this machine are known to hold the final model"
         doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
         others = "machine" if self.node.is_agreed else "node"
         return f"no other {others} could confirm that this is the final model{doubt}"

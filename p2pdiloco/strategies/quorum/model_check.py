@@ -301,7 +301,7 @@ class ModelCheck:
         if self._fallback.is_pending or (self._is_evaluating and not self._fetches_early):
             return
         if self._fallback.failure:
-            self._refuse(f"this node could not go back from it: {self._fallback.failure}")
+            self._refuse(f"this node could not back up its model first: {self._fallback.failure}")
             self._end()
         elif self._progress.evaluate_at is None:
             self.stage = Stage.FOLLOWING

@@ -51,7 +51,7 @@ class OwnerRollback:
             if register.chain and not register.pursuit:
                 self._review(register)
         if was_going_back and not node.going_back:
-            node.note(f"this node has gone back, as order {node.epoch} says")
+            node.note(f"this node has gone back to the version in the owner's order {node.epoch}")
             for register in node.registers:
                 if register.chain and not register.pursuit:
                     hand_over(node, register)

@@ -90,7 +90,7 @@ class Rollbacks:
     ) -> None:
         """Begins to undo the fragment's merges from `version` on."""
         node = self.node
-        node.note(f"fragment {register.index} is being rolled back: {why}")
+        node.note(f"fragment {register.index} is being reverted to an earlier version: {why}")
         deadline = node.now + REVERT_S * node.membership.slowness
         self._revert(register, Revert(version, why, deadline, cause))
 

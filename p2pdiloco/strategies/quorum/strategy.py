@@ -256,7 +256,8 @@ class QuorumStrategy(Strategy):
         partners = state.merge_partners()
         if partners and all(h.is_checking for _, h in partners):
             return (
-                f"Training with {peers}; merges wait until one has checked what was trained alone."
+                f"Training with {peers}; merges wait until one of them has checked "
+                "the updates that a member trained alone."
             )
         leads = self.synchronizer_of(state.registers[0])[0] == state.me
         role = "is the synchronizer" if leads else "contributes its progress"

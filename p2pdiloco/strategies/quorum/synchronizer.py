@@ -166,7 +166,7 @@ class Synchronizer:
             return
         launched_at, floor_s = self.timing.launch_spacing(len(self.owned))
         if node.now < launched_at + floor_s and not (node.is_ending or node.learner.at_loop_end):
-            self.explanation = f"launches are at least {floor_s:.2f} s apart"
+            self.explanation = f"rounds open at least {floor_s:.2f} s apart"
             return
         free = [
             r
@@ -218,7 +218,7 @@ class Synchronizer:
             if any(steps >= node.window(register).opens for steps, _ in learners):
                 asking += sum(asks for _, asks in learners)
         if asking:
-            return f"learners put rounds off (requests: {asking})"
+            return f"busy machines put rounds off (requests: {asking})"
         return "no fragment is due yet"
 
     def _open(self, register: QuorumRegister) -> None:

@@ -93,7 +93,8 @@ def test_a_run_that_is_too_short_for_its_links_is_told_to_train_alone() -> None:
     run = adapter_run(40)
     prospect = prospect_of(run, "cards", 1.0, STEP_TOKENS)
     warning = prospect_warning(run, prospect)
-    assert warning and "0.8 times that one's speed" in warning and "machine alone" in warning
+    assert warning and "0.8 times the fastest machine's speed" in warning
+    assert "machine alone" in warning
     assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
 
 

@@ -117,7 +117,7 @@ def test_resuming_outside_the_hours_runs_until_they_next_end() -> None:
     afternoon = at("2027-01-04 15:00")
     assert (
         sentence(NIGHTS, PauseState(), afternoon)
-        == "Paused until 22:00: its hours are 22:00-07:00."
+        == "Paused until 22:00: this node runs only during 22:00-07:00."
     )
     early = resumed(NIGHTS, PauseState(), afternoon)
     times = ("2027-01-04 15:00", "2027-01-05 06:59", "2027-01-05 07:00", "2027-01-03 15:00")

@@ -134,7 +134,9 @@ def test_an_unsafe_sync_waits_while_better_moments_may_be_expected() -> None:
         history.add(cost)
     decision = decide(Calibrated(history), moment(forecast=RISKY))
     assert not decision.sync
-    assert decision.reason.startswith("a sync now would make 3.00 answers late per second, 0.0")
+    assert decision.reason.startswith(
+        "a sync now would make 3.00 answers late per second, and a later one about 0.0"
+    )
 
 
 def test_an_unsafe_sync_comes_when_waiting_promises_no_better() -> None:
@@ -147,7 +149,7 @@ def test_an_unsafe_sync_comes_when_waiting_promises_no_better() -> None:
 def test_what_was_never_measured_is_left_to_the_gate() -> None:
     decision = decide(Calibrated(), moment(pressure=Pressure(serving=0.9)))
     assert not decision.sync
-    assert decision.reason.startswith("nothing that serves here tells of it; serving is at 0.90")
+    assert decision.reason.startswith("no server here has been measured; serving is at 0.90")
 
 
 def history_of(*costs: float) -> CostHistory:

@@ -70,7 +70,10 @@ def test_a_busy_machine_puts_the_round_off() -> None:
     script.beat(B, local_steps=(6, 6))
     step(script, 5)
     assert not opened_for_0(script)
-    assert script.node.strategy.synchronizer.explanation == "learners put rounds off (requests: 1)"
+    assert (
+        script.node.strategy.synchronizer.explanation
+        == "busy machines put rounds off (requests: 1)"
+    )
     decision = script.node.state.pacer.decisions[0]
     assert decision.reason == "other programs is at 0.90, the limit 0.60"
     assert decision.wait_steps == SLACK

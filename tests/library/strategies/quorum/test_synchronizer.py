@@ -174,7 +174,7 @@ def test_launches_keep_a_floor_between_them() -> None:
     script, _ = due(B)
     step(script, H)
     assert script.node.state.registers[1].round is None
-    assert script.node.strategy.synchronizer.explanation == "launches are at least 3.00 s apart"
+    assert script.node.strategy.synchronizer.explanation == "rounds open at least 3.00 s apart"
     script.now += 3.0
     step(script)
     assert script.node.state.registers[1].round
