@@ -114,7 +114,8 @@ class Uplink:
     _filled_at: float = 0.0
     _held_back: bool = False
     """Whether the bucket has delayed a write since the rate was last adapted."""
-    _adapted_at: float = -inf
+    _looked_at: float = -inf
+    """When the rate was last adapted."""
     _lowered_at: float = -inf
     _sent: deque[tuple[float, int]] = field(default_factory=deque)
     _best: dict[str, _Best] = field(default_factory=dict)
@@ -259,9 +260,9 @@ class Uplink:
         self._delays.append((now, delay_s))
         if delay_s <= DELAY_S:
             self._prompt_at = now
-        if now >= self._adapted_at + 1.0 and not self._is_probing:
+        if now >= self._looked_at + 1.0 and not self._is_probing:
             self._adapt(now)
-            self._adapted_at = now
+            self._looked_at = now
 
     def best_round_trip_s(self, peer: str) -> float:
         """Returns the best round trip to the peer, or infinity if none is a valid baseline."""

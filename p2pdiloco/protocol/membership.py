@@ -143,7 +143,7 @@ class Membership:
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
     """The members whose candidacy may have changed. The strategy clears it."""
-    _heard_directly: dict[PeerId, Member] = field(default_factory=dict)
+    _voices: dict[PeerId, Member] = field(default_factory=dict)
     """The members that sent a direct heartbeat; the newest comes last."""
     trusts_hearsay: bool = True
     """Whether a sighting can add a member. If not, it must speak to us or be discovered first."""
@@ -183,8 +183,8 @@ class Membership:
         self._news(member, heartbeat, last.incarnation if last else -1, now, slowness)
         member.heartbeat = replace(heartbeat, sightings=())
         member.heard_at = now
-        self._heard_directly.pop(peer, None)
-        self._heard_directly[peer] = member
+        self._voices.pop(peer, None)
+        self._voices[peer] = member
         self._overheard(heartbeat.sightings, now, slowness)
         return True
 
@@ -267,7 +267,7 @@ class Membership:
     def drop(self, peer: PeerId) -> None:
         if self.members.pop(peer).ready:
             self._mark_changed(peer)
-        self._heard_directly.pop(peer, None)
+        self._voices.pop(peer, None)
 
     def reconsider(self, peer: PeerId) -> None:
         """Marks the peer's candidacy as changed, so that elections are updated."""
@@ -331,7 +331,7 @@ class Membership:
         heard: list[tuple[Member, Heartbeat]] = []
         counted = set()
         member_of = self.member_of
-        for member in reversed(self._heard_directly.values()):
+        for member in reversed(self._voices.values()):
             if member.heartbeat and member.alive_until >= now and not member.left:
                 heard.append((member, member.heartbeat))
                 counted.add(member_of(member.peer) if member_of else member.peer)
@@ -341,7 +341,7 @@ class Membership:
 
     def last_heard(self, num: int) -> list[Member]:
         """Returns the senders of the newest direct heartbeats, whether or not they still live."""
-        return list(islice(reversed(self._heard_directly.values()), num))
+        return list(islice(reversed(self._voices.values()), num))
 
     def ready(self, now: float, at_most: int = SAMPLE_MAX) -> list[tuple[Member, Heartbeat]]:
         """Returns those of `recent_heartbeats` that can contribute."""

@@ -87,7 +87,7 @@ class QuorumState(CoreState):
     """Adds the plan and the cached results of the election to the state of a node."""
 
     registers: list[QuorumRegister]
-    _elections_valid_for: tuple[int, float | None] | None = None
+    _standing: tuple[int, float | None] | None = None
     """The membership revision and our own weight for which the cached elections are valid."""
     _candidates: dict[PeerId, float] = field(default_factory=dict)
     """The uplink in MB/s of each peer that could synchronize."""
@@ -95,7 +95,7 @@ class QuorumState(CoreState):
     """The candidates grouped by invite, in a run that counts by invite."""
     _leads: claims.Leads = field(default_factory=dict)
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
-    _leases: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
+    _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """For each fragment, a cached lease with the version and the fence that it follows from."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     """The durations of the last merges, from our invitation until we held the result."""
@@ -377,9 +377,9 @@ class QuorumState(CoreState):
         if len(self.membership.members) > AT_ONCE_MAX and not beats:
             return False
         standing = (self.membership.revision, weight(self.uplink_mb_s) if self.ready else None)
-        if standing == self._elections_valid_for:
+        if standing == self._standing:
             return False
-        self._elections_valid_for = standing
+        self._standing = standing
         terms = {self._next_term(r) for r in self.registers}
         self._drawings = {turn: d for turn, d in self._drawings.items() if turn.term in terms}
         changed = [*self.membership.changed, self.me]
@@ -391,7 +391,7 @@ class QuorumState(CoreState):
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         self.membership.changed.clear()
-        self._leases.clear()
+        self._posts.clear()
         return True
 
     def _update_candidate(self, peer: PeerId) -> None:
@@ -409,11 +409,11 @@ class QuorumState(CoreState):
     def review_leases(self) -> None:
         """Forgets the cached leases that skipped a peer, which may be eligible again."""
         for register in self.registers:
-            if register.index not in self._leases:
+            if register.index not in self._posts:
                 continue
-            _, _, (_, term, attempt) = self._leases[register.index]
+            _, _, (_, term, attempt) = self._posts[register.index]
             if attempt > register.attempt_in(term):
-                del self._leases[register.index]
+                del self._posts[register.index]
 
     def drawing(self, fragment: int, term: int, attempt: int) -> election.Drawing:
         """Returns the election for this attempt."""
@@ -438,7 +438,7 @@ class QuorumState(CoreState):
 
     def synchronizer_of(self, register: QuorumRegister) -> Lease:
         """Returns the lease for the fragment's next version, according to our view."""
-        cached = self._leases.get(register.index)
+        cached = self._posts.get(register.index)
         if cached:
             version, fence, lease = cached
             leader = lease[0]
@@ -446,7 +446,7 @@ class QuorumState(CoreState):
             if is_current and leader and self.is_eligible(leader):
                 return lease
         lease = self._find_lease(register)
-        self._leases[register.index] = (register.version, register.fence, lease)
+        self._posts[register.index] = (register.version, register.fence, lease)
         return lease
 
     def _find_lease(self, register: QuorumRegister) -> Lease:
