@@ -1,8 +1,8 @@
-"""The composition root of the bootstrap peer.
+"""Builds the parts of the bootstrap peer and runs them.
+
+The parts start in this order, and stop in the reverse order:
 
     network -> page and observer, if it follows the merges -> peer API -> members file -> invite
-
-Teardown is the reverse of the reading order.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import Detail, is_brief
 
 Companion = Callable[[FirstPeer, Observer | None, MembersWriter], Coroutine[None, None, None]]
-"""Work that runs beside a bootstrap peer once it serves. The peer stops when that returns."""
+"""Work that starts once the bootstrap peer is serving. The peer stops when the work returns."""
 
 
 async def run_first_peer(options: FirstPeerOptions, companion: Companion | None = None) -> None:
@@ -54,15 +54,17 @@ async def run_first_peer(options: FirstPeerOptions, companion: Companion | None 
 async def _serve(
     options: FirstPeerOptions, stop: asyncio.Event, companion: Companion | None
 ) -> None:
-    """Builds the parts, and serves until it is cancelled or the network has ended for good."""
+    """Builds the parts, and serves until cancelled or until the network has failed for good."""
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
-        reason, observer = _why_not_following(options), None
+        reason = _why_not_following(options)
+        observer = None
         peer = await stack.enter_async_context(_first_peer(options, ended))
         if reason:
             duties = messages.not_following(reason)
         else:
-            peer.status.page_url = page_url = await _open_page(peer, stack, lambda: observer)
+            page_url = await _open_page(peer, stack, lambda: observer)
+            peer.status.page_url = page_url
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
         unscored = observer.why_unscored if observer else reason
@@ -74,14 +76,15 @@ async def _serve(
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
-        beside = companion and partial(companion, peer, observer)
-        await run_until(ended, _attend(peer, observer, duties, addresses, beside, stop))
+        bound_companion = companion and partial(companion, peer, observer)
+        await run_until(ended, _attend(peer, observer, duties, addresses, bound_companion, stop))
 
 
 @asynccontextmanager
 async def _lingering(
     options: FirstPeerOptions, observer: Observer | None, stop: asyncio.Event
 ) -> AsyncIterator[None]:
+    """Runs `linger` in the background, which stops the peer after the last member has left."""
     assert options.supervisor_fd is not None
     node = observer.shell.node.state if observer else None
     work = linger(options.supervisor_fd, node, options.say, stop.set)
@@ -96,13 +99,18 @@ async def _attend(
     observer: Observer | None,
     duties: list[str],
     addresses: InviteAddresses,
-    beside: Callable[[MembersWriter], Coroutine[None, None, None]] | None,
+    companion: Callable[[MembersWriter], Coroutine[None, None, None]] | None,
     stop: asyncio.Event,
 ) -> None:
-    members, orders = MembersWriter(peer, observer), OrderWatcher(peer, observer)
+    """Prints the welcome with the invites, and then attends to the owner's commands.
+
+    `duties` are the lines of the welcome that say what this peer does.
+    """
+    members = MembersWriter(peer, observer)
+    orders = OrderWatcher(peer, observer)
     audience = await addresses.first_audience()
     invites = await addresses.invites(audience)
-    await members.write()  # after the invites are made, so that it lists them as unused
+    await members.write()  # The invites must exist by now, to be listed as unused.
     send_event("invite", next(iter(invites.values())))
     peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
     if is_brief():
@@ -110,18 +118,21 @@ async def _attend(
     async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
         tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
         tasks.create_task(members.run(orders.poll), name="orders and members")
-        if beside:
-            await beside(members)
+        if companion:
+            await companion(members)
             stop.set()
 
 
 def _warn_of_dependents(peer: FirstPeer) -> None:
-    if count := peer.network.num_dependents():
+    """Warns the owner if members need this peer as their relay, since it is about to stop."""
+    count = peer.network.num_dependents()
+    if count:
         with suppress(OSError):  # the terminal is gone
             peer.options.say(messages.leaving_dependents(count))
 
 
 def _why_not_following(options: FirstPeerOptions) -> str | None:
+    """Returns why this peer cannot or should not follow the merges, or None if it does."""
     if not options.signed.spec.takes_orders:
         return "the run is open to members of earlier releases, which know no observer"
     if not options.follows:
@@ -135,7 +146,10 @@ def _why_not_following(options: FirstPeerOptions) -> str | None:
 
 @asynccontextmanager
 async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncIterator[FirstPeer]:
-    signed, directory, (host, port) = options.signed, options.directory, options.listen
+    """Starts the network, and yields the parts that every bootstrap peer has."""
+    signed = options.signed
+    directory = options.directory
+    host, port = options.listen
     node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
     status = StatusBuilder(node_dir, identity.peer_id, is_observer=True, spec=signed.spec)
@@ -144,13 +158,13 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
     gate = first_peer_gate(options.owner_files, options.owner, orders)
     host_options = HostOptions(
         identity_path=directory / PEER_KEY,
-        listen=(host, port or node_dir.listen_port(host)),  # invites name it, so it must stay
+        listen=(host, port or node_dir.listen_port(host)),  # Invites name the port, so it is kept.
         reachability="public",
         announced=options.announced,
         upnp=options.upnp,
         relays=tuple(address for ticket in options.relays for address in ticket.addresses),
         tunnel_relays=options.meeting.names,
-        tunnel="on",  # The choice of the relays has allowed for loopback and --no-upnp.
+        tunnel="on",  # `choose_relays` has already allowed for loopback and --no-upnp.
         gate=gate,
         round_trips=status.traffic.round_trips,
     )
@@ -173,8 +187,14 @@ async def _first_peer(options: FirstPeerOptions, ended: asyncio.Event) -> AsyncI
 async def _open_page(
     peer: FirstPeer, stack: AsyncExitStack, observer: Callable[[], Observer | None]
 ) -> str:
+    """Serves the status page on the first free port, and returns its URL.
+
+    `observer` is a getter, because the page opens before the observer starts.
+    """
+
     def node_url() -> str | None:
-        return found.own.news.page_url if (found := observer()) else None
+        running = observer()
+        return running.own.news.page_url if running else None
 
     complete = partial(forward, node_url) if peer.options.exports else None
     app = partial(build_app, peer.status.build, complete=complete)
@@ -188,8 +208,9 @@ async def _open_page(
 async def _on_the_network(
     peer: FirstPeer, observer: Observer | None, addresses: InviteAddresses, host: Host
 ) -> None:
-    """Serves the peer API and stays announced, for as long as this host lives."""
-    options, signed = peer.options, peer.options.signed
+    """Serves the peer API and announces this peer in the DHT, for as long as `host` lives."""
+    options = peer.options
+    signed = peer.options.signed
     paths = {p: genesis_path(options.directory, p) for p in range(signed.spec.sync.num_fragments)}
     genesis = GenesisContent(signed, paths)
     app = observer.application(genesis) if observer else exchange_application(genesis, peer.traffic)
@@ -197,10 +218,14 @@ async def _on_the_network(
     async with host.serving(app), asyncio.TaskGroup() as tasks:
         peer.registry.update_run(peer=host.peer_id, page_url=peer.status.page_url)
         tasks.create_task(addresses.keep(host), name="invite addresses")
-        await (observer.discover(host) if observer else _stay_announced(peer, host))
+        if observer:
+            await observer.discover(host)
+        else:
+            await _stay_announced(peer, host)
 
 
 async def _stay_announced(peer: FirstPeer, host: Host) -> None:
+    """Announces a peer that has no observer, and delivers the owner's orders in its place."""
     discovery = Discovery(host, peer.node_dir.run_id)
     host.consult(discovery)
     async with asyncio.TaskGroup() as tasks:

@@ -1,7 +1,7 @@
-"""The merged model with the lowest held-out loss so far. The base model does not compete.
+"""Stores the merged model with the lowest held-out loss so far, and formats evaluation results.
 
-Weights and score are one sealed file, so a crash or a reader never sees one without the other.
-All calls block.
+The base model is never the best model. The weights and their result share one sealed file, so
+neither a crash nor a reader can see one without the other. All file access blocks.
 """
 
 import hashlib
@@ -32,26 +32,29 @@ from p2pdiloco_daemon.storage.files import (
 
 
 class ScoredModel(BaseModel, frozen=True):
+    """Identifies a merged model, and holds the result of its evaluation."""
+
     versions: tuple[int, ...]
     digests: tuple[str, ...]
     """The state digest of each fragment."""
     tokens: int
     loss: float
-    """In nats per token; but see `Scale`."""
+    """The loss in nats per token, unless the run's `Scale` gives it another meaning."""
     accuracy: float | None = None
-    """The one that the task's traits name."""
+    """The kind of accuracy that the task's traits name, if the task has one."""
     num_examples: int = 0
-    """Those of which `accuracy` is a share; 0 if that is not known."""
+    """The number of examples behind `accuracy`, or 0 if that is not known."""
     precision: str = "float32"
-    """In which it was evaluated."""
+    """The precision in which the model was evaluated."""
     is_average: bool = False
-    """Whether it is the average of recent models, of which `versions` names the newest."""
+    """Whether this is the average of recent models, of which `versions` names the newest."""
     epoch: int = 0
-    """The number of the last rollback order before it."""
+    """The number of the last rollback order before this model."""
     sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample on which it was evaluated."""
+    """The part of the held-out sample on which the model was evaluated."""
 
     def with_score(self, measured: Measured, sample_share: float) -> "ScoredModel":
+        """Returns the same model with the result of another evaluation."""
         return self.model_copy(update={**measured._asdict(), "sample_share": sample_share})
 
     def has_weights_of(self, other: "ScoredModel") -> bool:
@@ -59,7 +62,10 @@ class ScoredModel(BaseModel, frozen=True):
 
 
 class Scale(NamedTuple):
-    """Puts a run's scores into words. The stored loss of RL is the negative of its reward."""
+    """Formats a run's evaluation results, as losses or as rewards.
+
+    An RL run stores the negated reward as its loss, so that lower is better in every run.
+    """
 
     is_reward: bool = False
     scored_on: str = "held-out"
@@ -80,21 +86,23 @@ class Scale(NamedTuple):
         return "reward" if self.is_reward else "loss"
 
     def of(self, loss: float) -> float:
+        """Converts a stored loss to the number that people see."""
         return 0.0 - loss if self.is_reward else loss
 
     def words(self, loss: float) -> str:
+        """Formats a stored loss with its title, as in "held-out loss 1.2345"."""
         return f"{self.title} {self.of(loss):.4f}"
 
     def with_unit(self, loss: float) -> str:
         return f"{self.of(loss):.4f}" if self.is_reward else f"{loss:.4f} nats per {self.loss_per}"
 
     def and_accuracy(self, accuracy: float | None) -> str:
-        """Returns the words that follow a loss."""
+        """Formats an accuracy as a suffix for a formatted loss."""
         return "" if accuracy is None else f", {self.accuracy_name} {accuracy:.1%}"
 
 
 def on_sample(sample_share: float) -> str:
-    """Returns the words that follow a score which is not of the full sample."""
+    """Returns the suffix for a result on a part of the sample, or "" for the full sample."""
     return "" if sample_share == FULL_SAMPLE else f", on {sample_share:.0%} of the sample"
 
 
@@ -103,7 +111,8 @@ def best_path(directory: Path) -> Path:
 
 
 def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
-    """Replaces the best model. Raises StoreError if the disk fails, and keeps the earlier one."""
+    """Replaces the best model's file. Raises StoreError if the disk fails, and keeps the old
+    file."""
     body = [anchor.data.cast("B") for anchor in anchors]
     head = seal(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
     write_whole(best_path(directory), head, body)
@@ -123,7 +132,10 @@ def remove_best(directory: Path) -> None:
 
 
 def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredModel | None:
-    """Returns the best model's score; None if it is missing, damaged, or not of `anchors`."""
+    """Returns the best model's description, or None if its file is missing or damaged.
+
+    If `anchors` are given, it also returns None unless they are that model's weights.
+    """
     if best_path(directory).exists():
         with logging_store_errors():
             entry = read_head(best_path(directory), 0, 0)
@@ -133,7 +145,8 @@ def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredMode
 
 
 def read_best(directory: Path, sizes: Sequence[int]) -> tuple[ScoredModel, list[Vector]]:
-    """Returns score and anchors. Raises StoreError if the file is missing or damaged."""
+    """Returns the best model and its anchors. Raises StoreError if the file is missing or
+    damaged."""
     path = best_path(directory)
     while True:
         entry = read_head(path, 0, 0)
@@ -141,9 +154,10 @@ def read_best(directory: Path, sizes: Sequence[int]) -> tuple[ScoredModel, list[
         if body and payload_digest(body) == entry.digest and len(body) == 4 * sum(sizes):
             anchors = split_anchors(np.frombuffer(body, np.float32), sizes)
             return ScoredModel.model_validate_json(entry.record), anchors
-        if read_head(path, 0, 0) == entry:  # else a better model has just replaced it
+        if read_head(path, 0, 0) == entry:  # Otherwise a better model has just replaced the file.
             raise StoreError(f"{path} is damaged; remove it, or export without --best")
 
 
 def split_anchors(values: Vector, sizes: Sequence[int]) -> list[Vector]:
+    """Splits a flat vector into fragments of these sizes."""
     return np.split(values, np.cumsum(sizes)[:-1])

@@ -1,4 +1,4 @@
-"""The options and the common parts of a bootstrap peer."""
+"""The options of a bootstrap peer, and the parts that all of its components share."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,8 +17,10 @@ from p2pdiloco_daemon.shell.finish import export_command
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FirstPeerOptions:
+    """How the owner has started the bootstrap peer."""
+
     directory: Path
-    """The caller has locked it."""
+    """The peer's directory, which the caller has locked."""
     signed: SignedSpec
     owner: Identity
     say: Callable[[str], None]
@@ -33,23 +35,25 @@ class FirstPeerOptions:
     meeting: RelayChoice = field(default_factory=RelayChoice)
     """The relays at which the run's tunnels meet."""
     status_ports: tuple[int, ...] = (0,)
-    """The page takes the first one that is free."""
+    """The ports to try for the status page, which takes the first free one."""
     follows: bool = True
+    """Whether the peer follows the merges; `--no-follow` turns that off."""
     evaluates: bool = True
+    """Whether the peer evaluates the model; `--no-evaluate` turns that off."""
     device: str = "auto"
-    """Where it evaluates while the owner's learner does not."""
+    """The device for evaluations that the owner's learner does not carry out."""
     patience: int | None = None
-    """The evaluations without a new best after which it ends the run."""
+    """The peer ends the run after this many evaluations without a new best model."""
     supervisor_fd: int | None = None
     """See `stop_signals`."""
     outlasts: bool = False
-    """Whether it stays after its supervisor for as long as the run has members."""
+    """Whether the peer keeps running after its supervisor has ended, while the run has members."""
     exports: bool = False
-    """Whether its command exports the final model and exits, as `train` does."""
+    """Whether the command exports the final model and then exits, as `train` does."""
     node_directory: Path | None = None
-    """That of the owner's own node, whose learner evaluates while it runs."""
+    """The directory of the owner's own node. While that node runs, its learner evaluates."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
-    """The names of the invites that it prints."""
+    """The names of the invites that the peer prints."""
 
     @property
     def owner_files(self) -> OwnerFiles:
@@ -61,7 +65,8 @@ class FirstPeerOptions:
 
     def issue(self, order: OrderBody) -> None:
         """Signs an order as the owner's commands do. This blocks, and raises StoreError."""
-        with (files := self.owner_files).locked():
+        files = self.owner_files
+        with files.locked():
             files.issue(files.orders(), self.owner, order)
 
 

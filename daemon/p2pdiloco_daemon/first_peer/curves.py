@@ -1,4 +1,4 @@
-"""Writes the run's curves over merged tokens as TensorBoard event files."""
+"""Writes the run's curves as TensorBoard event files, with the merged tokens as the step."""
 
 import math
 import time
@@ -22,7 +22,10 @@ def curves_path(directory: Path) -> Path:
 
 
 class CurveWriter:
-    """Writes events synchronously. `SummaryWriter` would lose disk errors in its thread."""
+    """Writes TensorBoard events, and blocks until each is written.
+
+    We avoid `SummaryWriter`, because its background thread would lose disk errors.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._folder = curves_path(directory)
@@ -54,15 +57,16 @@ class CurveWriter:
 
 
 def scalars_of(state: CoreState) -> dict[str, float]:
-    """Returns the figures of the swarm by tag, as an observer sees them."""
+    """Returns the swarm's figures as the observer sees them, by TensorBoard tag."""
     learners = [member for member in state.membership.alive(state.now) if member.ready]
     scalars: dict[str, float] = {
         "swarm/members": len(learners),
-        "swarm/named": len(state.faulty),
+        "swarm/named": len(state.faulty),  # the flagged members
         "swarm/tokens_per_s": sum(m.heartbeat.tokens_per_s for m in learners if m.heartbeat),
         "merges/total": sum(max(0, register.version) for register in state.registers),
     }
-    if heads := [r.chain.head for r in state.registers if r.chain and r.chain.head]:
+    heads = [r.chain.head for r in state.registers if r.chain and r.chain.head]
+    if heads:
         scalars["merges/contributors"] = fmean(head.num_members for head in heads)
         if state.config.is_robust:
             scalars["merges/norm"] = math.hypot(*(head.norm for head in heads))

@@ -1,14 +1,14 @@
-"""The bootstrap peer's files, beside those of any node.
+"""Names the files that a bootstrap peer has in addition to those of any node.
 
 DIR/first-peer/members.json   the run and its members, for the owner's commands
 DIR/first-peer/owner.json     the invites that were made, their relays, and where the owner's key is
 DIR/first-peer/invite.key     the key of the invite that `bootstrap` prints
-DIR/first-peer/relay-invite.key   that of the invite for its relays
+DIR/first-peer/relay-invite.key   the key of the invite for the relays of `--relay`
 DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve, and the answers to held-out prompts
 DIR/first-peer/exported.json  where `train` has exported the final model
-DIR/first-peer/best.model     the weights with the best score
+DIR/first-peer/best.model     the weights with the best evaluation result
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
 """
@@ -32,20 +32,24 @@ logger = logging.getLogger(__name__)
 
 
 class Outage:
-    """A block whose disk errors are logged once in a row, so that the bootstrap peer serves on."""
+    """A reusable context manager that suppresses disk errors, so that the peer keeps serving.
+
+    Of several failures in a row, only the first is logged.
+    """
 
     def __init__(self, what: str) -> None:
-        self._what, self._is_failing = what, False
+        self._what = what
+        self._is_failing = False
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_disk = isinstance(error, OSError | P2PDilocoError)
-        if is_disk and not self._is_failing:
+        is_disk_error = isinstance(error, OSError | P2PDilocoError)
+        if is_disk_error and not self._is_failing:
             logger.warning("%s: %s", self._what, error)
-        self._is_failing = is_disk
-        return is_disk
+        self._is_failing = is_disk_error
+        return is_disk_error
 
 
 def kept_folder(directory: Path) -> Path:
@@ -63,7 +67,7 @@ def read_model(path: Path, kind: type[ModelT]) -> ModelT | None:
 
 
 def write_model(path: Path, value: BaseModel) -> None:
-    """Writes atomically. Raises StoreError if the disk fails."""
+    """Writes a pydantic model as JSON, atomically. Raises StoreError if the disk fails."""
     with disk_access(path):
         path.parent.mkdir(exist_ok=True)
     write_whole(path, value.model_dump_json().encode(), ())

@@ -1,4 +1,8 @@
-"""Carries out the bootstrap peer's evaluations, one at a time, as the schedule decides."""
+"""Runs the bootstrap peer's evaluations one at a time, in the order that the schedule decides.
+
+The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts for it, and hands its
+jobs to the `Evaluator`.
+"""
 
 import asyncio
 import logging
@@ -19,39 +23,44 @@ from p2pdiloco_daemon.learner.messages import Measured
 from p2pdiloco_daemon.shell.interface import Expected
 
 POLL_S = 1.0
+"""How often the schedule is consulted, unless something wakes the loop earlier."""
 SPEED_POLLS = 30
-"""The swarm's speed is a mean over this many polls, since a heartbeat has that of one step."""
+"""The swarm's speed is averaged over this many polls, since a heartbeat reports only one step."""
 
 logger = logging.getLogger(__name__)
 
 
 class Executors(Protocol):
-    """The learner of the owner's node, and the child process that evaluates without one."""
+    """The two places where evaluations run: the owner's learner, or else a child process."""
 
     @property
-    def uses_child(self) -> bool: ...
+    def uses_child(self) -> bool:
+        """Whether evaluations currently run in a child process."""
 
     async def learner_costs(self) -> Costs | None:
         """Returns the learner's costs, or None if it is not ready."""
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings: ...
+    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        """Evaluates the anchors, if any, and whatever else `wanted` asks for."""
 
 
 class _Check(NamedTuple):
+    """A model that the core has on trial, and the future that receives its result."""
+
     anchors: Sequence[Vector]
     answer: asyncio.Future[Measured | None]
 
 
 class _Interrupted(Exception):
-    """A child was ended, because an urgent evaluation needs its memory."""
+    """A child process was ended, because an urgent evaluation needs its memory."""
 
 
 class EvaluationLoop:
-    """Gathers the facts for `next_evaluation`, and gives its jobs to the `evaluator`."""
+    """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
 
     def __init__(self, node: Node, evaluator: Evaluator, executors: Executors) -> None:
         self.reason: str | None = None
-        """Why the schedule has made its last decision."""
+        """The reason for the schedule's last decision."""
         self._node = node
         self._evaluator = evaluator
         self._executors = executors
@@ -69,27 +78,29 @@ class EvaluationLoop:
         self._was_interrupted = False
 
     async def check(self, anchors: Sequence[Vector]) -> Measured | None:
-        """Evaluates unwitnessed work before anything else. Returns None if this machine cannot."""
+        """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
+        cannot."""
         check = _Check(anchors, asyncio.get_running_loop().create_future())
         self._checks.append(check)
         self._wake_up.set()
         return await check.answer
 
     def wake_up(self) -> None:
-        """Makes it look at the facts now."""
+        """Makes the loop consult the schedule now, instead of at the next poll."""
         self._wake_up.set()
 
     async def run(self) -> None:
+        """Consults the schedule and carries out its decisions, until cancelled."""
         self._last_point_at = _now()
         self._last_point_tokens = self._node.strategy.tokens_merged
         self._last_point_epoch = self._node.state.epoch
-        looked_at = _now()
+        polled_at = _now()
         while True:
             await self._pause()
             self._evaluator.tend_best_model()
             self._note_speed()
-            self._count_time_of_child(_now() - looked_at)
-            looked_at = _now()
+            self._count_time_of_child(_now() - polled_at)
+            polled_at = _now()
             decision = next_evaluation(self._facts(await self._costs()), _now())
             self.reason = decision.reason
             try:
@@ -99,7 +110,7 @@ class EvaluationLoop:
                 self._was_interrupted = True
 
     async def _pause(self) -> None:
-        """Waits until it is time to look at the facts again, or until it is woken up."""
+        """Waits for the next poll or a wake-up. It does not wait while a check is queued."""
         if not self._checks:
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
@@ -107,7 +118,7 @@ class EvaluationLoop:
         self._wake_up.clear()
 
     def _count_time_of_child(self, seconds: float) -> None:
-        """Lets the child earn its budget while it is the one to evaluate a run that has begun."""
+        """Adds to the time that earns the child its budget, once the run has begun."""
         has_begun = self._is_training() or self._node.strategy.tokens_merged > 0
         if self._executors.uses_child and has_begun:
             self._child_elapsed_s += seconds
@@ -140,10 +151,13 @@ class EvaluationLoop:
         )
 
     def _preparations(self) -> list[ScoreOptions]:
-        """Returns what an idle learner can find out about the base now, for the final result. Its
-        executor remembers that. The start may have to wait for it, so only the answers, which
-        have a time limit, are made then."""
-        state, scores = self._node.state, self._evaluator.scores
+        """Returns the work on the base that an idle learner can do ahead of the final result.
+
+        `OwnLearner` caches what is found. Before the run starts, only the answers are generated:
+        the start may have to wait for this work, and the answers have a time limit.
+        """
+        state = self._node.state
+        scores = self._evaluator.scores
         if self._executors.uses_child or scores.samples is not None:
             return []
         wanted = []
@@ -154,7 +168,10 @@ class EvaluationLoop:
         return [each for each in wanted if each not in self._tried_preparations]
 
     def _is_training(self) -> bool:
-        """Whether any learner has loaded. One on this machine has then measured its memory."""
+        """Whether the run is under way, and any member's learner has loaded the model.
+
+        A learner on this machine has measured its memory by then.
+        """
         state = self._node.state
         beats = [beat for _, beat in state.membership.ready(state.now)]
         has_loaded = any(beat.step_s or beat.is_loaded for beat in beats)
@@ -167,7 +184,10 @@ class EvaluationLoop:
             self._speeds.append(tokens_per_s)
 
     def _left_s(self) -> float | None:
-        """Estimates the time left from the members' speeds, which are known before any merge."""
+        """Estimates the run's remaining time, or returns None while no speed is known.
+
+        It uses the speeds that members report, because those are known before the first merge.
+        """
         end_tokens = self._node.state.end_tokens
         if not end_tokens:
             return math.inf
@@ -180,7 +200,9 @@ class EvaluationLoop:
             case Job.CHECK:
                 await self._answer(self._checks.popleft())
             case Job.FINAL:
-                await self._evaluator.evaluate_final(self._examine, decision.sample_share)
+                await self._evaluator.evaluate_final(
+                    self._evaluate_interruptibly, decision.sample_share
+                )
             case Job.BASE:
                 await self._add_base(decision.sample_share)
             case Job.CURVE:
@@ -189,7 +211,8 @@ class EvaluationLoop:
                 await self._prepare()
 
     async def _prepare(self) -> None:
-        """Tries each preparation once. The final evaluation repeats and reports one that fails."""
+        """Tries the next preparation once. If it fails, the final evaluation repeats and reports
+        it."""
         wanted = self._preparations()[0]
         self._tried_preparations.add(wanted)
         with suppress(*Expected):
@@ -197,6 +220,7 @@ class EvaluationLoop:
         self.wake_up()
 
     async def _answer(self, check: _Check) -> None:
+        """Evaluates a model on trial, and passes the result or the error to the waiting caller."""
         measured = None
         try:
             with suppress(NotEnoughMemory, ScorerHangs):
@@ -209,25 +233,31 @@ class EvaluationLoop:
             check.answer.set_result(measured)
 
     async def _add_base(self, sample_share: float) -> None:
-        await self._evaluator.evaluate_base(self._examine, sample_share)
+        await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
         self._num_base_tries += 1
         self._has_base_failed = self._evaluator.scores.on_sample(sample_share).base is None
 
     async def _add_point(self, sample_share: float) -> None:
+        """Adds a point to the curve, and notes when that was done and what it cost."""
         began_at = _now()
         tokens = self._node.strategy.tokens_merged
         epoch = self._node.state.epoch
         uses_child = self._executors.uses_child
-        await self._evaluator.evaluate_model(self._examine, sample_share)
+        await self._evaluator.evaluate_model(self._evaluate_interruptibly, sample_share)
         if uses_child:  # a learner keeps its own account
             self._child_spent_s += _now() - began_at
         self._last_point_at = _now()
         self._last_point_tokens = tokens
         self._last_point_epoch = epoch
 
-    async def _examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Evaluates the anchors. A child of low priority can take minutes, so an urgent job
-        interrupts it. The next one runs as urgent, so that checks cannot starve the curve."""
+    async def _evaluate_interruptibly(
+        self, anchors: Sequence[Vector], wanted: ScoreOptions
+    ) -> Findings:
+        """Evaluates the anchors, and raises `_Interrupted` if an urgent job comes up meanwhile.
+
+        Only a child of low priority is interrupted, since it can take minutes. The evaluation after
+        an interrupted one counts as urgent, so that checks cannot starve the curve.
+        """
         if self._was_interrupted:
             self._was_interrupted = False
             wanted = wanted._replace(is_urgent=True)

@@ -1,4 +1,4 @@
-"""Tells the owner, before the run starts, where early stopping or the best model cannot work."""
+"""Warns the owner, before the run starts, if early stopping or the best model cannot work."""
 
 from p2pdiloco.data.held_out import is_all_trained
 from p2pdiloco.learn.early_stopping import COUNTED_MAX
@@ -15,8 +15,11 @@ from p2pdiloco_daemon.status.figures import plural
 def evaluation_warnings(
     options: FirstPeerOptions, why_unscored: str | None, no_room: str | None
 ) -> list[str]:
-    """Returns the warning, if there is one. `no_room` says why the bootstrap peer cannot evaluate
-    without a learner. This reads a file, and blocks."""
+    """Returns a list with the one warning that applies, or an empty list.
+
+    `why_unscored` says why the bootstrap peer evaluates nothing, and `no_room` why it lacks the
+    memory to evaluate without a learner. This reads a file, and blocks.
+    """
     if why_unscored:
         problem = _without_evaluation(options, why_unscored)
     elif no_room and (options.signed.spec.traits.rolls_out or not options.exports):
@@ -31,8 +34,8 @@ def evaluation_warnings(
 def _without_evaluation(options: FirstPeerOptions, reason: str) -> str | None:
     if options.patience:
         return f"--patience has no effect, since this peer evaluates nothing: {reason}"
-    is_chosen = not (options.evaluates and options.follows)
-    return None if is_chosen else f"no best model is kept: {reason}"
+    is_turned_off = not (options.evaluates and options.follows)
+    return None if is_turned_off else f"no best model is kept: {reason}"
 
 
 def _without_room(options: FirstPeerOptions, reason: str) -> str:
@@ -45,13 +48,14 @@ def _without_room(options: FirstPeerOptions, reason: str) -> str:
 
 
 def _without_held_out_data(options: FirstPeerOptions) -> str | None:
-    """The check's report has already said that the loss is that of training examples."""
+    """Warns only about --patience, since the preflight report has covered the loss itself."""
     if not options.patience:
         return None
     return "--patience cannot notice overfitting, since nothing is held out; add --eval-data"
 
 
 def _without_time(options: FirstPeerOptions) -> str | None:
+    """Returns a warning if the run is likely to have too few evaluations."""
     patience = options.patience or 0
     if options.signed.spec.end_tokens and patience >= COUNTED_MAX:
         return (
@@ -63,7 +67,7 @@ def _without_time(options: FirstPeerOptions) -> str | None:
         return None
     sample_share = affordable_share(forecast.run_s, forecast.full_sample_s)
     num_points = expected_points(forecast.run_s, sample_share * forecast.full_sample_s)
-    if num_points <= patience:  # one of them has to be the best
+    if num_points <= patience:  # One evaluation finds the best model, and `patience` must follow.
         return _too_short(patience, num_points, "train for longer")
     if options.exports:
         return None

@@ -1,6 +1,11 @@
-"""Evaluates the merged model, and passes each score on to the curves and the best model.
+"""Evaluates the merged model, and records each result in the curves and the best model.
 
-`evaluation_loop` says when. Only scores of one precision and one sample are ever compared.
+`evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss.
+Results are compared only if they have the same precision and the same part of the held-out sample,
+so a change of either has the best model evaluated again.
+
+In this package a *score* is the result of an evaluation, the *base* is the model before training,
+and `samples` are the answers to held-out prompts before and after training.
 """
 
 import asyncio
@@ -33,18 +38,24 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 
 SAVE_RETRY_S = 60.0
-"""The wait before a failed write of the scores is tried again."""
-JUMP_SHARE, JUMP_MIN = 0.1, 0.05
-"""A loss has jumped if it exceeds the best kept one by this share, and by this many nats."""
+"""The wait before a failed write of the scores file is tried again."""
+JUMP_SHARE = 0.1
+"""A loss has jumped if it exceeds that of the best kept state by this share and by `JUMP_MIN`."""
+JUMP_MIN = 0.05
+"""The smallest rise that counts as a jump, in nats."""
 
 Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
-"""A function that evaluates anchors, like `scoring.examine`."""
+"""A function that evaluates a model, given as its fragments' anchors. See `scoring.examine`."""
 
 logger = logging.getLogger(__name__)
 
 
 class Evaluator:
-    """Evaluates the model, or its `average`. The constructor reads the directory, and blocks."""
+    """Evaluates the model that the observer holds, and keeps the results and the best model.
+
+    If the run has a running `average` of recent models, that is evaluated instead. The constructor
+    reads the directory, and blocks.
+    """
 
     def __init__(
         self,
@@ -57,17 +68,24 @@ class Evaluator:
         retention: CheckpointRetention | None = None,
     ) -> None:
         self.problem: str | None = None
-        self._average, self._retention, self._scale = average, retention, scale
-        self._node, self._storage, self._curves = node, storage, curves
-        self._path, self._scores = directory / SCORES_FILE, read_scores(directory)
+        """Why the last evaluation failed, or why nothing is evaluated."""
+        self._average = average
+        self._retention = retention
+        self._scale = scale
+        self._node = node
+        self._storage = storage
+        self._curves = curves
+        self._path = directory / SCORES_FILE
+        self._scores = read_scores(directory)
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
-        self._failed: tuple[str, ...] = ()
-        """The digests of the model that could not be evaluated last."""
-        self._diverged_in: int | None = None
-        """The epoch of the last model, if its loss was not finite."""
-        self._compared: tuple[str, ...] = ()
-        """The digests of the final model whose samples this process has tried to make."""
+        self._failed_digests: tuple[str, ...] = ()
+        """The digests of the last model whose evaluation failed."""
+        self._diverged_epoch: int | None = None
+        """The epoch of the model evaluated last, if its loss was not finite."""
+        self._compared_digests: tuple[str, ...] = ()
+        """The digests of the final model whose answers this process has already tried to
+        generate."""
         self._comparison_problem: str | None = None
 
     @property
@@ -80,8 +98,8 @@ class Evaluator:
 
     @property
     def has_new_model(self) -> bool:
-        """Whether a model without a score is held, and the core has learnt of its merges."""
-        states = self._unscored()
+        """Whether the held model has yet to be evaluated, and the core knows all of its merges."""
+        states = self._unevaluated_states()
         if not states or self._node.state.change or self._node.condition is Condition.FINISHING:
             return False
         if self._average and not self._average.can_add(states):
@@ -90,17 +108,21 @@ class Evaluator:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the model that is held has been evaluated, or the attempt has failed."""
-        states = self._unscored()
-        return not states or _digests(states) == self._failed
+        """Whether the held model has been evaluated, or its evaluation has failed."""
+        states = self._unevaluated_states()
+        return not states or _digests(states) == self._failed_digests
 
     @property
     def num_scores_since_best(self) -> int:
-        scored_at, end = (tokens for tokens, _ in self._scores.curve), self._node.state.end_tokens
-        return scores_since(self.best.tokens, scored_at, end) if self.best else 0
+        """The number of evaluations since the best model that count towards early stopping."""
+        if not self.best:
+            return 0
+        evaluated_at = (tokens for tokens, _ in self._scores.curve)
+        return scores_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
 
     def status(self) -> Evaluation:
-        is_final = self._is_finished and self._is_scored(self._held())
+        """Returns the results so far, for the status page and the final message."""
+        is_final = self._is_finished and self._is_evaluated(self._held_states())
         return replace(
             self._scores.status(self.best, self._scale, is_final),
             problem=self.problem,
@@ -110,8 +132,10 @@ class Evaluator:
         )
 
     async def save_choice(self) -> None:
-        """Waits until `export` can read that an earlier model is better, since no later score
-        repairs a write that has failed."""
+        """Waits until the scores file says that an earlier model is to be exported, if one is.
+
+        A failed write is retried here, because no later evaluation would write the file again.
+        """
         while self._earlier_model():
             try:
                 await self._storage.disk.run(write_model, self._path, self._scores)
@@ -121,8 +145,12 @@ class Evaluator:
                 await asyncio.sleep(SAVE_RETRY_S)
 
     def _earlier_model(self) -> str | None:
-        best, scale = self.best, self._scale
-        if not (best and self._is_finished and self._scores.beaten == self._place(self._held())):
+        """Returns the sentence that says that an earlier model beats the final one, if one does."""
+        best = self.best
+        scale = self._scale
+        if not (best and self._is_finished):
+            return None
+        if self._scores.beaten != self._position_of(self._held_states()):
             return None
         best = self._scores.fullest_score(best)
         score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
@@ -130,43 +158,51 @@ class Evaluator:
         share = best.tokens / max(1, self._node.strategy.tokens_merged)
         return f"the model at {share:.0%} of the run was clearly better ({score}), and is exported"
 
-    def _place(self, states: Sequence[FragmentState]) -> tuple[int, int]:
+    def _position_of(self, states: Sequence[FragmentState]) -> tuple[int, int]:
+        """Returns the model's position in the run: its epoch, and its number of merges."""
         return self._node.state.epoch, sum(state.version for state in states)
 
     def _compare_with_best(
         self, states: Sequence[FragmentState], best: ScoredModel | None, last: Measured
     ) -> None:
-        """Notes for `export` if the best model beats this one. A reward is too noisy for that, and
-        a model from before a rollback may be what the owner has undone."""
+        """Records for `export` if the best model is clearly better than the model in `states`.
+
+        Rewards are too noisy for this comparison. A best model from before a rollback is ignored,
+        since it may be what the owner has undone.
+        """
         state = self._node.state
         if not (best and best.epoch == state.epoch and state.config.features.exports_best):
             return
         if not self._scale.is_reward and is_clearly_better(
             best.loss, best.accuracy, last.loss, last.accuracy
         ):
-            self._scores = self._scores.model_copy(update={"beaten": self._place(states)})
+            self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
             self._storage.disk.save("scores", write_model, self._path, self._scores)
 
     def _jump(self) -> LossJump | None:
-        kept, newest = self._retention.best if self._retention else None, self._scores.newest
+        """Describes the rise of the loss above the best kept state's, if it counts as a jump."""
+        kept = self._retention.best if self._retention else None
+        newest = self._scores.newest
         if kept is None or kept.loss is None or self._scale.is_reward:
             return None
         epoch = self._node.state.epoch
         noise_factor = 1 / math.sqrt(self._scores.sample_share)  # a smaller sample is noisier
-        most = kept.loss + noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
+        loss_max = kept.loss + noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
         jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
-        if self._diverged_in == epoch:
+        if self._diverged_epoch == epoch:
             return jump(loss=None)
-        has_jumped = newest and newest.epoch == epoch and newest.loss > most
-        return jump(loss=newest.loss) if newest and has_jumped else None
+        if newest and newest.epoch == epoch and newest.loss > loss_max:
+            return jump(loss=newest.loss)
+        return None
 
     def tend_best_model(self) -> None:
-        """Drops a best model that has become void, and writes a deferred one at the run's end."""
+        """Drops a best model that has become void, and flushes deferred writes at the run's end."""
         self._keeper.drop_if_void(self._node.state)
         if self._is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
 
     async def evaluate_base(self, score: Score, sample_share: float) -> None:
+        """Evaluates the model before training, whose loss begins the curve."""
         wanted = self._options(sample_share)._replace(base=True)
         try:
             await self._score((), score, wanted)
@@ -177,20 +213,24 @@ class Evaluator:
                 self._report_comparison_failure(reason_of(error))
 
     async def evaluate_model(self, score: Score, sample_share: float) -> None:
-        """Adds the held model to the curve."""
+        """Evaluates the held model, and adds the result to the curve."""
         await self._evaluate(score, self._options(sample_share))
 
     async def evaluate_final(self, score: Score, sample_share: float) -> None:
-        """Ends the curve on its own sample, and gets the result on the full one."""
+        """Adds the final model to the curve, and computes the run's result on the full sample.
+
+        `sample_share` is the curve's part of the sample. If it is the full sample, one evaluation
+        serves both purposes.
+        """
         is_full = sample_share == FULL_SAMPLE
         await self._evaluate(score, self._options(sample_share)._replace(samples=is_full))
-        states = self._held()
-        if is_full or not self._is_scored(states):
+        states = self._held_states()
+        if is_full or not self._is_evaluated(states):
             return
         try:
             await self._evaluate_result(states, score)
         except Expected as error:
-            self._fail(states, error)
+            self._record_failure(states, error)
 
     @property
     def _is_finished(self) -> bool:
@@ -200,22 +240,31 @@ class Evaluator:
         is_final = self._is_finished
         return ScoreOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
 
-    def _held(self) -> list[FragmentState]:
-        """Returns the held states, if they are a whole merged model. Only a final model may have
-        fragments of version 0: an observer of gossip copies them one by one."""
+    def _held_states(self) -> list[FragmentState]:
+        """Returns the held states if they form a whole merged model, and otherwise an empty list.
+
+        Only a final model may have fragments of version 0. Before that, such a model may be
+        incomplete, because an observer of gossip copies the fragments one by one.
+        """
         replica = self._storage.replica
         states = [state for p in replica.fragments if (state := replica.state(p.index))]
-        merged = any if self._is_finished else all
-        is_whole = len(states) == len(replica.fragments)
-        return states if is_whole and merged(state.version for state in states) else []
+        if len(states) != len(replica.fragments):
+            return []
+        versions = [state.version for state in states]
+        is_merged = any(versions) if self._is_finished else all(versions)
+        return states if is_merged else []
 
-    def _unscored(self) -> list[FragmentState]:
-        """Returns the held model if it lacks a score, or is final and lacks its samples."""
-        states = self._held()
-        is_compared = self._scores.samples is not None or self._compared == _digests(states)
-        return [] if self._is_scored(states) and (is_compared or not self._is_finished) else states
+    def _unevaluated_states(self) -> list[FragmentState]:
+        """Returns the held states if the model needs an evaluation, and otherwise an empty list.
 
-    def _is_scored(self, states: Sequence[FragmentState]) -> bool:
+        A final model also needs one while its answers to the held-out prompts are missing.
+        """
+        states = self._held_states()
+        is_compared = self._scores.samples is not None or self._compared_digests == _digests(states)
+        lacks_answers = self._is_finished and not is_compared
+        return states if lacks_answers or not self._is_evaluated(states) else []
+
+    def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
         newest = self._scores.newest
         return bool(self.best and newest and newest.digests == _digests(states))
 
@@ -223,7 +272,7 @@ class Evaluator:
         if not math.isfinite(base.loss):
             self._report_comparison_failure(f"its loss is {base.loss}")
             return
-        self._keep(self._scores.model_copy(update={"base": base}), 0, base)
+        self._record(self._scores.model_copy(update={"base": base}), 0, base)
         sample = on_sample(self._scores.sample_share)
         logger.info("%s before training%s", self._scale.words(base.loss), sample)
 
@@ -231,13 +280,19 @@ class Evaluator:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
         logger.warning("%s", self._comparison_problem)
 
-    def _keep(self, scores: Scores, tokens: int, measured: Measured) -> None:
-        self._scores, disk = scores.with_precision(measured, self._scores), self._storage.disk
+    def _record(self, scores: Scores, tokens: int, measured: Measured) -> None:
+        """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
+        self._scores = scores.with_precision(measured, self._scores)
+        disk = self._storage.disk
         disk.save("scores", write_model, self._path, self._scores)
         disk.save("curves", self._curves.add, tokens, self._scores.scalars(measured, self._scale))
 
     async def _evaluate(self, score: Score, wanted: ScoreOptions) -> None:
-        states = self._held()
+        """Evaluates the held model, and updates the curve, the best model and the kept states.
+
+        The result is discarded if a rollback or a false merge has voided the model in the meantime.
+        """
+        states = self._held_states()
         tokens = self._node.strategy.tokens_merged
         epoch = self._node.state.epoch
         candidate = self._retention.candidate() if self._retention else None
@@ -247,9 +302,9 @@ class Evaluator:
             findings = await self._score(anchors, score, wanted._replace(base=lacks_base))
             measured = findings.merged
             assert measured
-            await self._rescore_in(measured.precision, score)
+            await self._make_comparable(measured.precision, score)
             if not math.isfinite(measured.loss):
-                self._diverged_in = epoch
+                self._diverged_epoch = epoch
                 self._compare_with_best(states, self.best, measured)
                 raise UserError(f"its loss is {measured.loss}")
             scored = ScoredModel(
@@ -268,16 +323,17 @@ class Evaluator:
             if self.best is None or scored.loss < self.best.loss:
                 await self._keeper.keep(scored, anchors, at_once=self._is_finished)
         except Expected as error:
-            self._fail(states, error)
+            self._record_failure(states, error)
             return
         scores = self._scores.followed_by(scored)
         if wanted.samples and not findings.problem:
             scores = scores.model_copy(update={"samples": findings.samples})
-        self._diverged_in = None
+        self._diverged_epoch = None
         self.problem = None
-        self._compared = scored.digests if wanted.samples else ()
-        self._keep(scores, tokens, measured)
-        if scored.sample_share == FULL_SAMPLE:  # a part of it is too little to replace a model
+        self._compared_digests = scored.digests if wanted.samples else ()
+        self._record(scores, tokens, measured)
+        # A part of the sample is too little evidence for exporting another model.
+        if scored.sample_share == FULL_SAMPLE:
             self._compare_with_best(states, self.best, measured)
         self._log(scored)
 
@@ -299,7 +355,7 @@ class Evaluator:
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
     async def _evaluate_result(self, states: Sequence[FragmentState], score: Score) -> None:
-        """Evaluates the base, the final model and the curve's best one on the full sample."""
+        """Evaluates the base, the final model and the curve's best model on the full sample."""
         newest = self._scores.newest
         assert newest
         anchors, _ = await self._anchors_of(states)
@@ -313,10 +369,10 @@ class Evaluator:
         final = newest.with_score(measured, FULL_SAMPLE)
         best = final
         if self.best and not self.best.has_weights_of(final):
-            earlier, _ = await self._score_best(score, measured.precision, FULL_SAMPLE)
+            earlier, _ = await self._reevaluate_best(score, measured.precision, FULL_SAMPLE)
             if earlier and earlier.loss < final.loss:
                 best = earlier
-            else:  # the part of the sample was misleading
+            else:  # The curve's smaller sample was misleading: the final model is the best.
                 await self._keeper.keep(newest, anchors, at_once=True)
         base = findings.base
         if base and not math.isfinite(base.loss):
@@ -327,15 +383,17 @@ class Evaluator:
         result = Result(base=base, final=final, best=best)
         samples = None if findings.problem else findings.samples
         self._scores = self._scores.model_copy(update={"result": result, "samples": samples})
-        self._compared = final.digests
+        self._compared_digests = final.digests
         self._storage.disk.save("scores", write_model, self._path, self._scores)
         self._compare_with_best(states, best, measured)
 
-    async def _score_best(
+    async def _reevaluate_best(
         self, score: Score, precision: str, sample_share: float
     ) -> tuple[ScoredModel | None, Sequence[Vector]]:
-        """Returns the best model with a new score, and its weights. There is no model if its file
-        is damaged, or if the score is not finite."""
+        """Evaluates the best model again, and returns it with the new result, and its weights.
+
+        The returned model is None if its file is damaged, or if its loss is not finite.
+        """
         best, anchors = await self._keeper.read()
         if best is None:
             return None, ()
@@ -347,17 +405,20 @@ class Evaluator:
             return None, ()
         return best.with_score(measured, sample_share), anchors
 
-    async def _rescore_in(self, precision: str, score: Score) -> None:
-        """Evaluates the best model and the base again, if their scores do not compare with a new
-        one of this precision on the curve's sample."""
+    async def _make_comparable(self, precision: str, score: Score) -> None:
+        """Evaluates the best model and the base again, where their results are not comparable.
+
+        A result is comparable if it has this precision, and the curve's part of the sample.
+        """
         sample_share = self._scores.sample_share
         earlier = [each for each in (self.best, self._scores.newest) if each]
-        if any(
-            each.precision != precision or each.sample_share != sample_share for each in earlier
-        ):
+        is_comparable = all(
+            each.precision == precision and each.sample_share == sample_share for each in earlier
+        )
+        if not is_comparable:
             basis = precision + on_sample(sample_share)
             logger.warning("results are in %s now, so the best model is evaluated again", basis)
-            best, anchors = await self._score_best(score, precision, sample_share)
+            best, anchors = await self._reevaluate_best(score, precision, sample_share)
             self._scores = self._scores.model_copy(update={"newest": None})
             if self._retention:
                 await self._retention.reset_scores(best)
@@ -370,26 +431,31 @@ class Evaluator:
             await self.evaluate_base(score, sample_share)
 
     def _is_put_off(self, error: Exception) -> bool:
+        """Whether the evaluation only gave way to this machine's node, and will be made later."""
         return isinstance(error, GaveWay) and not self._is_finished
 
-    def _fail(self, states: Sequence[FragmentState], error: Exception) -> None:
+    def _record_failure(self, states: Sequence[FragmentState], error: Exception) -> None:
+        """Records and logs why the evaluation of `states` has not succeeded."""
         reason = reason_of(error)
         if self._is_put_off(error):
             logger.info("the evaluation is put off: %s", reason)
-        elif self._is_scored(states):  # only the samples were missing
-            self._compared = _digests(states)
+        elif self._is_evaluated(states):  # The loss is known, and only the comparison has failed.
+            self._compared_digests = _digests(states)
             self._report_comparison_failure(reason)
         else:
             is_news = not (self.problem and isinstance(error, NotEnoughMemory))
-            self._failed, self.problem = _digests(states), f"the evaluation failed: {reason}"
+            self._failed_digests = _digests(states)
+            self.problem = f"the evaluation failed: {reason}"
             if is_news:
                 logger.warning("%s; it is tried again later", self.problem)
 
     async def _score(
         self, anchors: Sequence[Vector], score: Score, wanted: ScoreOptions
     ) -> Findings:
-        """Evaluates the anchors, and keeps what is found about the base. A score on another sample
-        begins a new curve."""
+        """Evaluates the anchors, and records any result or problem that concerns the base.
+
+        A result on another part of the sample begins a new curve.
+        """
         findings = await score(anchors, wanted)
         self._comparison_problem = None
         if findings.merged or findings.base:

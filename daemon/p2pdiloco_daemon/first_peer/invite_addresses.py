@@ -1,4 +1,4 @@
-"""Claims the owner's relays, and keeps the addresses of invites current."""
+"""Claims the owner's relays, and keeps the addresses in the bootstrap peer's invites current."""
 
 import asyncio
 import time
@@ -12,8 +12,9 @@ from p2pdiloco_daemon.peers.audience import Audience, present_audience, wait_for
 from p2pdiloco_daemon.relay.claims import claim
 
 POLL_S = 2.0
+"""How often the host is asked for its addresses."""
 STEADY_S = 15.0
-"""A change is reported once it has lasted this long, which a relay's restart does not."""
+"""A change is reported once it has lasted this long, so that a relay's restart goes unnoticed."""
 
 
 class InviteAddresses:
@@ -25,8 +26,10 @@ class InviteAddresses:
         self._is_known = asyncio.Event()
 
     async def keep(self, host: Host) -> None:
-        """Claims the relays and polls the addresses. Raises UserError if a relay refuses the
-        run."""
+        """Claims the relays, and polls this peer's addresses until cancelled.
+
+        Raises UserError if a relay refuses the run.
+        """
         options = self._peer.options
         async with asyncio.TaskGroup() as tasks:
             for ticket in options.relays:
@@ -34,15 +37,15 @@ class InviteAddresses:
                 tasks.create_task(claim(host, ticket, invite), name="claim")
             if self._audience is None:
                 relays = [ticket.peer for ticket in options.relays]
-                self._take(host, await wait_for_audience(host, options.say, relays))
+                self._record_audience(host, await wait_for_audience(host, options.say, relays))
             while True:
                 await asyncio.sleep(POLL_S)
-                with suppress(OSError):  # p2pd hangs or is gone, which `Host.watch` tells
-                    self._take(host, await present_audience(host))
+                with suppress(OSError):  # p2pd hangs or is gone, which `Host.watch` reports.
+                    self._record_audience(host, await present_audience(host))
 
     async def first_audience(self) -> Audience:
-        """Returns who can reach this peer, once the router or the relays have had time to
-        answer."""
+        """Waits until the router or the relays could answer, and returns who can reach this
+        peer."""
         await self._is_known.wait()
         assert self._audience
         return self._audience
@@ -53,28 +56,33 @@ class InviteAddresses:
         return {name: await self._invite(name, audience.addresses) for name in names}
 
     async def tell_of_changes(self, told: Audience) -> None:
-        """Prints a new invite whenever the last one is outdated."""
+        """Prints new invites whenever the printed addresses are outdated in two polls in a row."""
         was_outdated = False
         while True:
             await asyncio.sleep(STEADY_S)
             assert self._audience
             is_outdated = self._audience.outdates(told)
             if is_outdated and was_outdated:
-                told, is_outdated = self._audience, False
+                told = self._audience
+                is_outdated = False
                 words = messages.new_invite(self._peer.options, await self.invites(told), told)
-                with suppress(OSError):  # the terminal is gone, but `invite` has the addresses too
+                with suppress(OSError):  # The terminal is gone; `p2pdiloco invite` still works.
                     self._peer.options.say(words)
             was_outdated = is_outdated
 
-    def _take(self, host: Host, audience: Audience) -> None:
-        self._audience, registry, relays = audience, self._peer.registry, host.connected_relays()
+    def _record_audience(self, host: Host, audience: Audience) -> None:
+        """Records the current addresses and connected relays in the registry."""
+        self._audience = audience
+        registry = self._peer.registry
+        relays = host.connected_relays()
         narrow = None if audience.is_open else audience.words
         registry.update_run(addresses=audience.addresses, relays=relays, narrow_audience=narrow)
-        for relay in relays:  # it has no heartbeats
+        for relay in relays:  # A relay sends no heartbeats, so its connection counts as news.
             registry.update(relay, name="relay", last_seen=time.time())
         self._is_known.set()
 
     async def _invite(self, name: str, addresses: tuple[str, ...]) -> str:
-        options, expires_at = self._peer.options, int(time.time()) + INVITE_DAYS * 86400
+        options = self._peer.options
+        expires_at = int(time.time()) + INVITE_DAYS * 86400
         make = options.owner_files.default_invite
         return await asyncio.to_thread(make, options.owner, addresses, expires_at, name)

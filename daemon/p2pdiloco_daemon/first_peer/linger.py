@@ -1,6 +1,7 @@
-"""Keeps a script's bootstrap peer running until the last member has left.
+"""Keeps a bootstrap peer that a script has started running until the last member has left.
 
-Otherwise what they learn after the owner's script has ended would never reach the owner.
+Otherwise, whatever the members learn after the owner's script has ended would never reach the
+owner.
 """
 
 import asyncio
@@ -21,13 +22,14 @@ async def linger(
     supervisor_fd: int, node: CoreState | None, say: Callable[[str], None], stop: Callable[[], None]
 ) -> None:
     """Calls `stop` once the supervisor and all members that `node` knows of are gone."""
-    loop, is_gone = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_gone = asyncio.Event()
     loop.add_reader(supervisor_fd, is_gone.set)
     try:
         await is_gone.wait()
     finally:
         loop.remove_reader(supervisor_fd)
-    await asyncio.sleep(POLL_S)  # the goodbye of the script's node may be in the inbox
+    await asyncio.sleep(POLL_S)  # The goodbye of the script's node may still be in the inbox.
     if node and _has_members(node):
         send_event("staying")
         with suppress(OSError):

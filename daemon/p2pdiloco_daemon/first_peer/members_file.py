@@ -1,6 +1,7 @@
-"""The file in which the bootstrap peer tells owner commands about the members.
+"""The file through which the bootstrap peer tells the owner's commands about the members.
 
-Times are in seconds since 1970. Tokens are averaged over the fragments, so each counts once.
+Times are in seconds since 1970. Token counts are averaged over the fragments, so that each token
+counts once.
 """
 
 from pathlib import Path
@@ -14,13 +15,13 @@ WRITE_PERIOD_S = 2.0
 
 
 class MemberEntry(BaseModel, frozen=True):
-    """A peer that was admitted, heard, merged or refused."""
+    """A peer that was admitted, was heard from, has contributed to a merge, or was refused."""
 
     peer: str
     name: str = ""
     """The name that the node gives itself."""
     wants_credit: bool = False
-    """Whether its last heartbeat agreed that a model card lists that name."""
+    """Whether the member has agreed, in its last heartbeat, that a model card lists that name."""
     invite: str | None = None
     """The public key of its invite, if it has shown its certificate to the bootstrap peer."""
     invite_name: str = ""
@@ -28,7 +29,7 @@ class MemberEntry(BaseModel, frozen=True):
     last_seen: float | None = None
     is_alive: bool = False
     has_final_model: bool = False
-    """Whether its last heartbeat was ready to end with the bootstrap peer's model."""
+    """Whether its last heartbeat said that it is ready to end with the bootstrap peer's model."""
     tokens_merged: int = 0
     contributions_refused: int = 0
     """The number of merge records that list it as refused."""
@@ -46,9 +47,11 @@ class MemberEntry(BaseModel, frozen=True):
 
 
 class MembersFile(BaseModel, frozen=True):
+    """The state of the run and its members, as the bootstrap peer last wrote it."""
+
     written_at: float = 0.0
     is_running: bool = False
-    """False in the last file before the bootstrap peer left."""
+    """False in the file that the bootstrap peer writes as it stops."""
     peer: str = ""
     """The bootstrap peer's id."""
     addresses: tuple[str, ...] = ()
@@ -58,7 +61,7 @@ class MembersFile(BaseModel, frozen=True):
     relays: tuple[str, ...] = ()
     """The dedicated relays that are connected."""
     narrow_audience: str | None = None
-    """Who can reach those addresses, unless anybody can."""
+    """A description of who can reach `addresses`, or None if anybody can."""
     page_url: str | None = None
     versions: tuple[int, ...] = ()
     """The newest version of each fragment; empty unless the bootstrap peer follows the merges."""
@@ -69,7 +72,9 @@ class MembersFile(BaseModel, frozen=True):
     is_finished: bool = False
     is_confirmed: bool | None = None
     """Whether a member was seen to end with this model, and none is missing who may hold another.
-    Releases up to 0.3.0 do not tell."""
+
+    Releases up to 0.3.0 do not write this field.
+    """
     members: tuple[MemberEntry, ...] = ()
 
 

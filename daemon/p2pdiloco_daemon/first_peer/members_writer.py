@@ -21,12 +21,19 @@ from p2pdiloco_daemon.first_peer.owner_files import (
 
 
 class MembersWriter:
+    """Refreshes the member registry, and writes it to the members file."""
+
     def __init__(self, peer: FirstPeer, observer: Observer | None) -> None:
-        self._peer, self._observer = peer, observer
-        self._outage, self._saving = Outage("cannot write the members file"), threading.Lock()
+        self._peer = peer
+        self._observer = observer
+        self._outage = Outage("cannot write the members file")
+        self._saving = threading.Lock()
 
     async def run(self, take_orders: Callable[[], Awaitable[None]]) -> None:
-        """Writes after each look for orders, which the file counts, and when it is cancelled."""
+        """Writes the file periodically, and a last time when cancelled.
+
+        `take_orders` is called before each periodic write, because the file counts the orders.
+        """
         try:
             while True:
                 await asyncio.sleep(WRITE_PERIOD_S)
@@ -36,6 +43,7 @@ class MembersWriter:
             await self.write(is_running=False)
 
     async def write(self, is_running: bool = True) -> None:
+        """Writes the file. Around the run's start and end, the core gets the invites."""
         peer = self._peer
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
@@ -50,22 +58,22 @@ class MembersWriter:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
     def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
-        """Lists the personal invites: who has joined with each, and which are unused."""
-        members, orders = self._peer.registry.entries.values(), self._peer.orders
+        """Returns the event that says who has joined with each personal invite, and which are
+        unused."""
+        members = self._peer.registry.entries.values()
+        orders = self._peer.orders
         named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
-        names, used = {each.key: each.name for each in named}, {each.invite for each in members}
+        names = {each.key: each.name for each in named}
+        used = {each.invite for each in members}
         usable = [
             each
             for each in named
             if each.expires_at > time.time() and not (orders and is_closed(orders, each.key))
         ]
-        return InvitesListed(
-            {PeerId(each.peer): names[each.invite] for each in members if each.invite in names},
-            tuple(
-                each.name for each in usable if each.key not in used and each.name != OWNER_INVITE
-            ),
-        )
+        joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
+        unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
+        return InvitesListed(joined, tuple(each.name for each in unused))
 
     def _save(self, members: MembersFile) -> None:
-        with self._saving:  # a write whose caller was cancelled may still be running
+        with self._saving:  # A write whose caller was cancelled may still be running.
             write_members(self._peer.options.directory, members)

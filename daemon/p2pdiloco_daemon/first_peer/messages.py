@@ -1,4 +1,4 @@
-"""The bootstrap peer's messages to its owner, at the start and on changes."""
+"""The messages that the bootstrap peer prints for its owner, at its start and on changes."""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ _TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to r
 def welcome(
     options: FirstPeerOptions, invites: Mapping[str, str], audience: Audience, duties: Sequence[str]
 ) -> str:
-    """Returns the start message."""
+    """Returns the full start message. `duties` are the lines that say what this peer does."""
     spec = options.signed.spec
     commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
     lines = [
@@ -51,7 +51,7 @@ def welcome(
 def brief_welcome(
     options: FirstPeerOptions, invites: Mapping[str, str], audience: Audience, duties: Sequence[str]
 ) -> str:
-    """Returns the start message of `train`, which begins with the invites."""
+    """Returns the short start message of `train`, which begins with the invites."""
     spec = options.signed.spec
     may = "join and read the data" if spec.manifest and spec.data.source != "own" else "join"
     lines = [
@@ -66,6 +66,7 @@ def brief_welcome(
 
 
 def new_invite(options: FirstPeerOptions, invites: Mapping[str, str], audience: Audience) -> str:
+    """Returns the message with the new invites, after this peer's addresses have changed."""
     listed = _listed(
         invites, ":", before="this peer's addresses have changed; newcomers need this "
     )
@@ -73,13 +74,14 @@ def new_invite(options: FirstPeerOptions, invites: Mapping[str, str], audience: 
 
 
 def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
-    """Yields each invite on a line of its own, for copying."""
+    """Yields a heading for each invite, and the invite on a line of its own for easy copying."""
     for name, invite in invites.items():
         whose = "" if name == DEFAULT_INVITE else f" for {name}"
         yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")
 
 
 def leaving_dependents(count: int) -> str:
+    """Returns the warning that `count` members lose their relay when this peer stops."""
     who = "1 member depends" if count == 1 else f"{count} members depend"
     return (
         f"warning: {who} on this peer to reach the others, and cannot merge with them until it is "
@@ -89,11 +91,14 @@ def leaving_dependents(count: int) -> str:
 
 
 def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
+    """Returns the lines that say who can reach this peer, with advice if not everybody can."""
     lines = [f"who can use it: {audience.words}"]
-    if notice := options.meeting.notice():
+    notice = options.meeting.notice()
+    if notice:
         lines.append(notice)
     answering = relays_in(audience.addresses)
-    if silent := [ticket for ticket in options.relays if ticket.peer not in answering]:
+    silent = [ticket for ticket in options.relays if ticket.peer not in answering]
+    if silent:
         return lines + [
             f"warning: the relay at {', '.join(ticket.transports)} does not answer; see that it "
             "runs and that its port is open. A new invite is printed when it does"
@@ -105,6 +110,7 @@ def _who_can_use(options: FirstPeerOptions, audience: Audience) -> list[str]:
 def following(
     options: FirstPeerOptions, page_url: str, why_unscored: str | None, no_room: str | None
 ) -> list[str]:
+    """Returns the welcome's lines for a peer that follows the merges."""
     scale = Scale.of_run(options.signed.spec)
     best = f"and the best one by {scale.title}"
     if why_unscored:
@@ -122,6 +128,7 @@ def following(
 
 
 def not_following(reason: str) -> list[str]:
+    """Returns the welcome's lines for a peer that does not follow the merges."""
     return [
         f"this peer does not follow the merges: {reason}",
         "for the status page and the model, use a member",
@@ -132,7 +139,9 @@ def _how_to_join(options: FirstPeerOptions) -> str:
     spec = options.signed.spec
     if spec.model.module:
         return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
-    command = f"p2pdiloco join INVITE{' --data FOLDER' if spec.data.source == 'own' else ''}"
+    command = "p2pdiloco join INVITE"
+    if spec.data.source == "own":
+        command += " --data FOLDER"
     if options.exports:
         return f"send each friend one invite, for `{command}`"
     return f"{command}, here in another terminal and on other machines"

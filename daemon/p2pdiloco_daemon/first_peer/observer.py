@@ -1,4 +1,9 @@
-"""Runs the bootstrap peer's node without a learner, and its evaluation and retention."""
+"""Runs the core without a learner (the observer), so that the bootstrap peer follows the merges.
+
+The observer holds the newest model as any member does. This module adds the work that only the
+bootstrap peer does with that model: it evaluates it, keeps states for a rollback, counts each
+member's tokens, writes the curves, and tells the owner the result.
+"""
 
 import asyncio
 import logging
@@ -52,15 +57,18 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload
 
 CURVES_PERIOD_S = 10.0
-"""The time between two points. The event files then grow by at most 2 MB a day."""
+"""The time between two points of the curves. The event files then grow by at most 2 MB a day."""
 RESULT_POLL_S = 0.1
-"""The time between two looks for the result of a finished run, for which the owner is waiting."""
+"""How often a finished run is polled for its result. It is short, because the owner is waiting."""
 
 logger = logging.getLogger(__name__)
 
 
 class ObserverContent(NodeContent):
-    """Serves a node's content, and also version 0 and a rollback's target from their own files."""
+    """Serves what any node serves, plus the initial weights and the target of a rollback.
+
+    Both come from files of their own, since the node's store keeps only recent versions.
+    """
 
     def __init__(
         self, signed_spec: bytes, node: Node, storage: NodeStorage, genesis: GenesisContent
@@ -75,6 +83,7 @@ class ObserverContent(NodeContent):
         head = chain.head
         if head is None or head.epoch == self._node.state.epoch:
             return await super().records(fragment, since)
+        # The owner has ordered a rollback, and no merge has followed it yet.
         page = await super().records(fragment, min(since, head.version - 1))
         if page and await self._kept_part(fragment, head.state_digest):
             return replace(page, snapshots=((head.version, head.state_digest),))
@@ -86,25 +95,36 @@ class ObserverContent(NodeContent):
         return body or await self._kept_part(fragment, digest)
 
     async def _kept_part(self, fragment: int, digest: str) -> Body | None:
-        kept = self._storage.kept if self._knows(fragment) and self._node.state.rollback else None
+        """Locates the fragment in a kept state. Kept states are served only after a rollback."""
+        is_rolled_back = self._knows(fragment) and self._node.state.rollback
+        kept = self._storage.kept if is_rolled_back else None
         return await self._storage.disk.run(kept.state_part, fragment, digest) if kept else None
 
 
 class Observer:
-    """A node that follows the merges. The constructor reads the directory, and blocks."""
+    """The bootstrap peer's node, which follows the merges, with its evaluation and bookkeeping.
+
+    The constructor reads the directory, and blocks.
+    """
 
     def __init__(
         self, peer: FirstPeer, node: OpenNode, curves: CurveWriter, why_unscored: str | None
     ) -> None:
         options = peer.options
-        self.shell = shell = node.shell
+        shell = node.shell
+        self.shell = shell
         self.why_unscored = why_unscored
+        """Why this peer evaluates nothing, or None if it does evaluate."""
         self.no_room: str | None = None
-        """Why it could not have evaluated by itself at its start."""
+        """Why this machine lacked the memory to evaluate without a learner when the peer
+        started."""
         self.concluded = asyncio.Event()
-        """Set once the owner has been told the result, and while the run stays finished."""
+        """Set once the owner has been told the result, and cleared if the run continues."""
         self.own = OwnTraining()
-        self._peer, self._node, self._curves = peer, node, curves
+        """The progress of the owner's own node, if `train` runs one."""
+        self._peer = peer
+        self._node = node
+        self._curves = curves
         self._tally = Tally(options.directory)
         self._retention = None
         if shell.node.state.config.by_invite:
@@ -121,35 +141,47 @@ class Observer:
             self._retention,
         )
         self._evaluator.problem = self.why_unscored
-        threads = usable_cores() if options.supervisor_fd is None else 1  # a demo's nodes need them
+        # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
+        threads = usable_cores() if options.supervisor_fd is None else 1
         spec = options.signed.spec
         self.workload = _choose_workload(peer, shell, curves)
-        lender = options.node_directory if self.workload.evaluates_loss else None
-        self._learner = OwnLearner(spec, options.directory, lender, threads, options.device)
+        node_directory = options.node_directory if self.workload.evaluates_loss else None
+        self._learner = OwnLearner(spec, options.directory, node_directory, threads, options.device)
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
+        """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
+        cannot."""
         if self.why_unscored or not self.workload.evaluates_loss:
             return None
         return await self._evaluations.check(anchors)
 
     def application(self, genesis: GenesisContent) -> web.Application:
-        shell, packed = self.shell, self._peer.options.signed.pack()
+        """Returns the peer API that this node serves."""
+        shell = self.shell
+        packed = self._peer.options.signed.pack()
         return self._node.application(ObserverContent(packed, shell.node, shell.storage, genesis))
 
     async def discover(self, host: Host) -> None:
-        run_id, roles = self._peer.node_dir.run_id, (BOOTSTRAP_ROLE, OBSERVER_ROLE)
+        """Announces this peer in the DHT and looks for members, until cancelled."""
+        run_id = self._peer.node_dir.run_id
+        roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE)
         await discover(host, run_id, self.shell, self.shell.storage, self._node.look_again, roles)
 
     async def keep_state_before(self, orders: Sequence[Order]) -> None:
+        """Keeps the current model for a rollback, if one of these new orders is an amendment."""
         if self._retention:
             await self._retention.keep_before(orders)
 
     async def update_registry(self) -> None:
-        node, storage, registry = self.shell.node, self.shell.storage, self._peer.registry
+        """Updates the registry from the core's view, and logs who has come or gone."""
+        node = self.shell.node
+        storage = self.shell.storage
+        registry = self._peer.registry
         held = [register.chain for register in node.state.registers]
+        # The disk thread gets copies, because the core goes on changing its chains.
         chains = [chain and replace(chain, records=list(chain.records)) for chain in held]
         known = {*registry.entries, *node.state.membership.members}
         await storage.disk.run(self._tally.update, chains, known, targets_of(node.state.rollback))
@@ -157,10 +189,11 @@ class Observer:
         for line in registry.news(node.state):
             self.shell.tell(line, logger)
         storage.disk.save("tally", self._tally.save)
-        found = await storage.disk.run(storage.load_peers)
-        registry.take_addresses(found[peer] for peer in found if node.state.is_alive(peer))
+        addresses = await storage.disk.run(storage.load_peers)
+        registry.take_addresses(addresses[peer] for peer in addresses if node.state.is_alive(peer))
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns the work that runs beside the core, by task name."""
         shell = self.shell
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
@@ -184,7 +217,8 @@ class Observer:
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
         if not self.why_unscored:
             background["evaluation"] = self._evaluations.run()
-            if patience := self._peer.options.patience:
+            patience = self._peer.options.patience
+            if patience:
                 background["early stopping"] = self._stop_early(patience)
         return background
 
@@ -192,6 +226,7 @@ class Observer:
         return self._peer.registry.invite_name_of(peer)
 
     def evaluation(self) -> Evaluation:
+        """Returns the evaluation's results and progress, for the status page."""
         scorer = None if self.concluded.is_set() else self._learner.presence.value
         schedule = None if self.concluded.is_set() else self._evaluations.reason
         return replace(self._evaluator.status(), scorer=scorer, schedule=schedule)
@@ -201,11 +236,14 @@ class Observer:
         return self._peer.registry.accounts(self.shell.node.state.orders)
 
     async def _write_curves(self) -> None:
-        node, disk = self.shell.node, self.shell.storage.disk
+        """Adds the swarm's figures to the TensorBoard curves whenever the merged tokens change."""
+        node = self.shell.node
+        disk = self.shell.storage.disk
         written = node.strategy.tokens_merged
         while True:
             await asyncio.sleep(CURVES_PERIOD_S)
-            if (tokens := node.strategy.tokens_merged) != written:
+            tokens = node.strategy.tokens_merged
+            if tokens != written:
                 scalars = scalars_of(node.state)
                 if self.own.news.is_training and self.own.loss is not None:
                     scalars["loss/training"] = self.own.loss
@@ -213,49 +251,73 @@ class Observer:
                 written = tokens
 
     async def _stop_early(self, patience: int) -> None:
-        """Orders the end once. It waits for a new result, so that an extended run gets a try."""
-        options, seen = self._peer.options, self._evaluator.num_scores_since_best
+        """Orders the run to finish after `patience` evaluations without a new best model.
+
+        The order is given once, and only upon a new evaluation. A run that the owner has extended
+        therefore gets a chance to improve.
+        """
+        options = self._peer.options
+        num_since_best = self._evaluator.num_scores_since_best
         while True:
             await asyncio.sleep(POLL_S)
-            before, seen = seen, self._evaluator.num_scores_since_best
-            if seen > before and seen >= patience and not self.shell.node.state.is_ending:
+            num_before = num_since_best
+            num_since_best = self._evaluator.num_scores_since_best
+            is_patience_spent = num_since_best > num_before and num_since_best >= patience
+            if is_patience_spent and not self.shell.node.state.is_ending:
                 with logging_store_errors():
                     await asyncio.to_thread(options.issue, Finish())
-                    logger.warning("stopping early: no new best in %s", plural(seen, "evaluation"))
+                    evaluations = plural(num_since_best, "evaluation")
+                    logger.warning("stopping early: no new best in %s", evaluations)
                     await asyncio.Event().wait()
 
     async def _tell_of_wait(self) -> None:
-        """Says for whom the end waits. The bootstrap peer logs no notes, and a live line is cut."""
-        ending, told = self.shell.node.ending, ""
+        """Logs which missing members the end of the run is waiting for.
+
+        We log it here, because the bootstrap peer does not log the core's notes, and the progress
+        line truncates long messages.
+        """
+        ending = self.shell.node.ending
+        told = ""
         while True:
             await asyncio.sleep(POLL_S)
             if ending.awaited and ending.explanation != told:
-                logger.warning("%s", told := ending.explanation)
+                told = ending.explanation
+                logger.warning("%s", told)
 
     async def _tell_of_end(self) -> None:
-        """Prints the result once the final model is evaluated, and again if the end has moved."""
-        node, evaluator, options = self.shell.node, self._evaluator, self._peer.options
-        told_at_tokens = scoring_at_tokens = None
+        """Prints the result once the final model is evaluated, and keeps `concluded` current.
+
+        If the run continues and ends at another token count, the new result is printed too.
+        """
+        node = self.shell.node
+        evaluator = self._evaluator
+        options = self._peer.options
+        told_at_tokens = None
+        evaluating_at_tokens = None
         while True:
             if self.concluded.is_set():
                 await asyncio.sleep(POLL_S)
             else:
                 await self.shell.finished.wait()
                 await asyncio.sleep(RESULT_POLL_S)
-            tokens, is_scored = node.strategy.tokens_merged, evaluator.is_up_to_date
-            is_over = self.shell.finished.is_set() and (is_scored or self.why_unscored)
-            if self.shell.finished.is_set() and not is_over and tokens != scoring_at_tokens:
-                scoring_at_tokens = tokens
+            tokens = node.strategy.tokens_merged
+            is_evaluated = evaluator.is_up_to_date
+            is_finished = self.shell.finished.is_set()
+            is_over = is_finished and (is_evaluated or self.why_unscored)
+            if is_finished and not is_over and tokens != evaluating_at_tokens:
+                evaluating_at_tokens = tokens
                 self._evaluations.wake_up()
                 with suppress(OSError):
                     options.say("the run has ended; evaluating the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
                 await evaluator.save_choice()
-                told_at_tokens = tokens = node.strategy.tokens_merged
-                how, width = node.ending.explanation, shutil.get_terminal_size().columns
+                tokens = node.strategy.tokens_merged
+                told_at_tokens = tokens
+                how = node.ending.explanation
+                width = shutil.get_terminal_size().columns
                 words = farewell(options, tokens, how, evaluator.status(), width)
-                with suppress(OSError):  # the terminal is gone, but the page says it too
+                with suppress(OSError):  # The terminal is gone, but the page shows the result too.
                     options.say(words)
             if is_over:
                 self.concluded.set()
@@ -265,7 +327,9 @@ class Observer:
 
 @asynccontextmanager
 async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
-    signed, directory = peer.options.signed, peer.options.directory
+    """Starts the observer and its background tasks. On exit it says goodbye and saves its state."""
+    signed = peer.options.signed
+    directory = peer.options.directory
     unscored: str | None = "this peer was started with --no-evaluate"
     if peer.options.evaluates:
         unscored = why_unscored(signed.spec)
@@ -281,9 +345,11 @@ async def running_observer(peer: FirstPeer) -> AsyncIterator[Observer]:
         observer.no_room = no_room
         node.reporter.owner_view = observer
         node.reporter.workload = observer.workload
-        await observer.update_registry()  # before a catch-up replaces the chains
-        if peer.orders and (last := await storage.disk.run(read_members, directory)):
-            await observer.keep_state_before(peer.orders.orders[last.num_orders :])  # while down
+        await observer.update_registry()  # Count the stored chains before a catch-up replaces them.
+        last_members = await storage.disk.run(read_members, directory) if peer.orders else None
+        if peer.orders and last_members:
+            issued_while_down = peer.orders.orders[last_members.num_orders :]
+            await observer.keep_state_before(issued_while_down)
         node.start()
         for name, work in observer.background_tasks().items():
             node.shell.start(work, name)
@@ -302,7 +368,7 @@ def _choose_workload(peer: FirstPeer, shell: NodeShell, curves: CurveWriter) -> 
 
 
 def _store_genesis(peer: FirstPeer, storage: NodeStorage) -> None:
-    """Saves the genesis file as the snapshot of each fragment that has none. This blocks."""
+    """Stores the initial weights as the snapshot of each fragment that has none. This blocks."""
     signed = peer.options.signed
     assert signed.spec.genesis
     for p, digest in zip(storage.replica.fragments, signed.spec.genesis.state_digests, strict=True):

@@ -1,6 +1,7 @@
-"""Delivers the owner's orders directly, where no observer gossips them.
+"""Sends the owner's orders straight to members, when there is no observer to gossip them.
 
-A bootstrap peer that does not follow the merges does so, and a command while that peer is down.
+There are two such cases: the bootstrap peer does not follow the merges (`carry_orders`), or an
+owner's command runs while the bootstrap peer is down (`deliver_once`).
 """
 
 import asyncio
@@ -27,9 +28,11 @@ from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.periodic import LEARNER_ROLE
 
 ROUND_S = 5.0
+"""The time between two searches for members that lack orders."""
 RECIPIENTS_MAX = 16
-"""A command calls this many members, and gossip does the rest."""
+"""A command sends its orders to at most this many members, and gossip reaches the rest."""
 DELIVERY_TIMEOUT_S = 20.0
+"""The time limit for sending all orders to one member."""
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +47,7 @@ def first_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gat
 
 
 async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> None:
-    """Sends the orders to a few members at a time, until all have them."""
+    """Keeps sending the orders to a few members at a time, choosing those that lack them."""
     checksums: dict[str, int] = {}
     while True:
         await asyncio.sleep(ROUND_S)
@@ -56,7 +59,8 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
         peer.registry.take_addresses(found.values())
         checksums = {member: checksums.get(member, 0) for member in found}
         lacking = [member for member in found if checksums[member] != log.checksum]
-        checksum, num_orders = log.checksum, len(log.orders)
+        checksum = log.checksum
+        num_orders = len(log.orders)
         chosen = random.sample(lacking, min(FANOUT, len(lacking)))
         for member in await _deliver(peer.exchange, chosen, log):
             checksums[member] = checksum
@@ -66,15 +70,17 @@ async def carry_orders(peer: FirstPeer, discovery: Discovery, log: OrderLog) -> 
 async def deliver_once(
     files: OwnerFiles, owner: Identity, log: OrderLog, addresses: Sequence[str]
 ) -> list[str]:
-    """Sends the orders under the bootstrap peer's id, and returns the members that took them. The
-    caller has locked the directory."""
+    """Sends the orders under the bootstrap peer's id, and returns the members that took them.
+
+    The caller must have locked the directory.
+    """
     options = HostOptions(
         identity_path=files.directory / PEER_KEY,
         bootstraps=tuple(addresses),
         reachability="private",
-        upnp=False,  # it only dials
+        upnp=False,  # This host only dials out.
         tunnel_relays=files.read().relays,
-        tunnel="on",  # The bootstrap peer, for which it stands in, had one too.
+        tunnel="on",  # This host stands in for the bootstrap peer, which had a tunnel too.
         gate=first_peer_gate(files, owner, log),
     )
     async with open_host(options) as host:
@@ -86,10 +92,12 @@ async def deliver_once(
 
 
 async def _learners(discovery: Discovery) -> Mapping[str, tuple[str, ...]]:
+    """Returns the addresses of the members that train, by peer id."""
     return {m.peer: m.addresses for m in await discovery.members() if LEARNER_ROLE in m.roles}
 
 
 async def _deliver(exchange: Exchange, members: Sequence[str], log: OrderLog) -> list[str]:
+    """Sends all orders, newest first, to each member. Returns the members that were reached."""
     messages = [wire.pack(wire.Ordered((order,))) for order in reversed(log.orders)]
     reached = []
 

@@ -1,4 +1,4 @@
-"""Passes the orders that owner commands have issued on to the core."""
+"""Picks up the orders that the owner's commands have written, and passes them to the core."""
 
 import asyncio
 
@@ -9,13 +9,18 @@ from p2pdiloco_daemon.first_peer.observer import Observer
 
 
 class OrderWatcher:
+    """Reads the file of issued orders. Without an observer, it adds them to the log itself."""
+
     def __init__(self, peer: FirstPeer, observer: Observer | None) -> None:
-        self._peer, self._observer = peer, observer
+        self._peer = peer
+        self._observer = observer
         self._outage = Outage("cannot read the owner's orders")
         self._passed_on: tuple[Order, ...] = ()
-        """They stay new until the core has taken them."""
+        """The orders last given to the core. They still look new until the core has handled
+        them."""
 
     async def poll(self) -> None:
+        """Passes on any new orders. A failure to read them is logged, not raised."""
         if self._peer.orders:
             with self._outage:
                 await self._take_orders(self._peer.orders)

@@ -1,4 +1,9 @@
-"""Has the learner of the owner's node evaluate for the bootstrap peer, whenever that node runs."""
+"""Evaluates for the bootstrap peer in the learner of the owner's node, whenever that node runs.
+
+That learner already holds the model, so the machine needs no memory for a second copy. Its side of
+the exchange is `learner/lending.py`. Without the learner, evaluations run in a child process; see
+`scoring.py`.
+"""
 
 import asyncio
 import json
@@ -33,17 +38,22 @@ from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
 RETURN_S = 30.0
-"""A node that has gone is expected back for this long, since a killed one is restarted."""
+"""How long evaluations wait for a node that has gone, since a killed node is restarted."""
 POLL_S = 1.0
 SILENT_LOOKS_MAX = 30
-"""The node counts as hung after this many polls without a beat. We count polls, not seconds, so a
-suspend does not trigger it."""
+"""The node counts as hung after this many polls without a heartbeat.
+
+We count polls, not seconds, so a suspend does not trigger it.
+"""
 COSTS_S = 5.0
 """The timeout for the learner's costs, which its node sends at once."""
 FINAL_RETRIES = 2
-"""Enough for the final evaluation to reach the child, if the learner hangs each time."""
+"""Enough retries for the final evaluation to reach the child, if the learner always hangs."""
 REST_S = 600.0
-"""After two children have hung, evaluations fail at once for this long, so the run can end."""
+"""After two children in a row have hung, evaluations fail at once for this long.
+
+The run can then end without waiting for further children.
+"""
 
 Reply = TypeVar("Reply")
 
@@ -51,7 +61,7 @@ logger = logging.getLogger(__name__)
 
 
 class Presence(Enum):
-    """Whether the owner's node runs, with what that means for evaluation."""
+    """The state of the owner's node. Each value is the sentence that the status page shows."""
 
     ABSENT = None
     EXPECTED = "Evaluation waits for this machine's learner."
@@ -64,7 +74,7 @@ _WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
 
 
 class OwnLearner:
-    """Evaluates in the learner of the node in `node_directory`, or without one in a child."""
+    """Evaluates in the learner of the node in `node_directory`, or else in a child process."""
 
     def __init__(
         self,
@@ -75,14 +85,16 @@ class OwnLearner:
         device: str = "auto",
     ) -> None:
         self.presence = Presence.ABSENT
-        self._spec, self._directory, self._threads = spec, directory, threads
+        self._spec = spec
+        self._directory = directory
+        self._threads = threads
         self._node_directory = node_directory
         self._device = device
         self._rests_until = 0.0
         self._is_busy = False
         self._check_s = 0.0
-        self._knows_parts = True
-        """Whether the node can evaluate a part of the sample. One of 0.5.0 or earlier cannot."""
+        self._supports_parts = True
+        """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
         self._full_base_score: Measured | None = None
         self._base_answers: Answers | None = None
 
@@ -97,19 +109,27 @@ class OwnLearner:
         try:
             async with asyncio.timeout(COSTS_S):
                 costs = await self._reply_to(Request.COSTS, [Costs])
-        except OSError:  # `watch` finds out whether the node hangs or has gone
+        except OSError:  # `watch` will find out whether the node hangs or has gone.
             return None
-        self._knows_parts = costs is not None
-        if costs is None:  # the node keeps its own budget, and its beats say when that allows one
+        self._supports_parts = costs is not None
+        if costs is None:
+            # A node of 0.5.0 or earlier keeps its own budget, and says BUSY while that is spent.
             return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, full_sample_s=0.0)
         return costs
 
     def check_interval_s(self) -> float:
-        """The interval that the learner can afford between checks of unwitnessed work, or 0."""
+        """Returns the time between trials of unwitnessed work that the learner can afford.
+
+        It is 0 unless the learner is ready to evaluate.
+        """
         return learner_check_period_s(self._check_s) if self.presence is Presence.READY else 0.0
 
     async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
-        """Keeps `presence` current. This also keeps a finished node running until `concluded`."""
+        """Keeps `presence` current, until cancelled.
+
+        The open connection also keeps a finished node running until `concluded` is set.
+        `is_expected` says that the node is about to start, so that evaluations wait for it.
+        """
         loop = asyncio.get_running_loop()
         expected_until = loop.time() + (RETURN_S if is_expected else 0)
         while True:
@@ -125,6 +145,7 @@ class OwnLearner:
             await asyncio.sleep(POLL_S)
 
     async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
+        """Updates `presence` from the node's heartbeats, until it hangs up or the run concludes."""
         num_silent = 0
         while not concluded.is_set():
             try:
@@ -132,7 +153,8 @@ class OwnLearner:
                     beats = await asyncio.get_running_loop().sock_recv(node, 4096)
                 num_silent = 0
             except TimeoutError:
-                beats, num_silent = FAILING, num_silent + 1
+                beats = FAILING
+                num_silent += 1
                 if num_silent < SILENT_LOOKS_MAX:
                     continue
             if not beats:
@@ -140,18 +162,22 @@ class OwnLearner:
             presence = _PRESENCE_BY_BEAT.get(beats[-1:], Presence.EXPECTED)
             if presence is Presence.FAILING and presence is not self.presence:
                 logger.warning("%s", presence.value)
-            self.presence, self._is_busy = presence, beats[-1:] == BUSY
+            self.presence = presence
+            self._is_busy = beats[-1:] == BUSY
 
     async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Evaluates like `scoring.examine`. The final evaluation is retried if the learner has come
-        or gone."""
+        """Evaluates as `scoring.examine` does, in the learner if possible.
+
+        The final evaluation is retried if the learner comes or goes in the middle of it.
+        """
         for _ in range(FINAL_RETRIES if wanted.is_final else 0):
             with suppress(ConnectionError):
-                return await self._examine(anchors, wanted)
+                return await self._evaluate_once(anchors, wanted)
             await asyncio.sleep(2 * BEAT_S)
-        return await self._examine(anchors, wanted)
+        return await self._evaluate_once(anchors, wanted)
 
-    async def _examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def _evaluate_once(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+        """Evaluates in the learner or a child, and gives up if the learner comes or goes."""
         while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
             await asyncio.sleep(POLL_S)
         in_child = self.uses_child
@@ -159,7 +185,8 @@ class OwnLearner:
         work = asyncio.create_task(score(anchors, wanted))
         try:
             while in_child == self.uses_child:
-                if (await asyncio.wait((work,), timeout=BEAT_S))[0]:
+                done, _ = await asyncio.wait((work,), timeout=BEAT_S)
+                if done:
                     return work.result()
         finally:
             if work.cancel():
@@ -169,11 +196,11 @@ class OwnLearner:
         raise ConnectionError("this machine's node does not respond")
 
     async def _in_child(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Evaluates in a child, and in a second one with twice the time if that hangs."""
+        """Evaluates in a child process. If that hangs, a second child gets twice the time."""
         now = asyncio.get_running_loop().time
         if now() >= self._rests_until:
             for patience in (1, 2):
-                with suppress(ScorerHangs):  # which the log has, with its stack
+                with suppress(ScorerHangs):  # The log has the hang, with the child's stack.
                     return await scoring.examine(
                         self._spec,
                         self._directory,
@@ -188,14 +215,15 @@ class OwnLearner:
         raise ScorerHangs("the evaluation process has hung twice")
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        found = Findings(sample_share=wanted.sample_share if self._knows_parts else FULL_SAMPLE)
+        """Evaluates in the learner. A failure with the base or the answers becomes a `problem`."""
+        found = Findings(sample_share=wanted.sample_share if self._supports_parts else FULL_SAMPLE)
         if anchors:
             found = found._replace(merged=await self._score(anchors, found.sample_share))
         try:
             if wanted.base:
-                found = found._replace(base=await self._score_base(found))
+                found = found._replace(base=await self._evaluate_base(found))
             if wanted.samples and self._base_answers is None:
-                self._base_answers = await self._answers(await self._base())
+                self._base_answers = await self._answers(await self._base_anchors())
             if wanted.samples and anchors:
                 assert self._base_answers is not None
                 samples = scoring.samples_of(self._base_answers, await self._answers(anchors))
@@ -206,16 +234,17 @@ class OwnLearner:
             return found._replace(problem=str(error))
         return found
 
-    async def _score_base(self, found: Findings) -> Measured:
-        """Returns a score that compares with what was found: an earlier one, if that does."""
+    async def _evaluate_base(self, found: Findings) -> Measured:
+        """Evaluates the base comparably to `found`, or reuses an earlier result that is so."""
         if found.sample_share < FULL_SAMPLE:
-            return await self._score(await self._base(), found.sample_share)
+            return await self._score(await self._base_anchors(), found.sample_share)
         score = self._full_base_score
         if not (score and found.merged and score.precision == found.merged.precision):
-            score = self._full_base_score = await self._score(await self._base(), FULL_SAMPLE)
+            score = await self._score(await self._base_anchors(), FULL_SAMPLE)
+            self._full_base_score = score
         return score
 
-    async def _base(self) -> list[Vector]:
+    async def _base_anchors(self) -> list[Vector]:
         return await asyncio.to_thread(scoring.base_anchors, self._directory, self._spec)
 
     async def _answers(self, anchors: Sequence[Vector]) -> Answers:
@@ -227,10 +256,12 @@ class OwnLearner:
             request = Request.SCORE_PART + SAMPLE_SHARE.pack(sample_share)
             return (await self._ask(request, anchors)).measured
         scored = await self._ask(Request.SCORE, anchors)
-        self._check_s = scored.seconds  # a check takes as long, since it has the full sample too
+        self._check_s = scored.seconds  # A check also uses the full sample, so it takes as long.
         return scored.measured
 
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
+        """Sends the learner a request with these weights. Raises ConnectionError if it has no
+        result."""
         kinds: list[type[IncomingScored | Refused | Stopping]] = [IncomingScored, Refused, Stopping]
         async with scoring.weights_file(self._directory, anchors) as weights:
             reply = await self._reply_to(request, kinds, weights.fileno())
@@ -240,7 +271,7 @@ class OwnLearner:
             raise GaveWay("this machine's node pauses or leaves")
         if isinstance(reply, Refused):
             raise ConnectionError(f"on this machine, {reply.reason}")
-        self._is_busy = True  # the last beat may be older than this evaluation
+        self._is_busy = True  # The last heartbeat may be older than this evaluation.
         return reply
 
     async def _reply_to(
@@ -255,7 +286,8 @@ class OwnLearner:
         return None
 
     def _call(self, request: bytes, *fds: int) -> socket.socket:
-        """Returns a connection on which the request was sent. It never waits for the node."""
+        """Connects to the node, sends the request, and returns the socket. It never waits for the
+        node."""
         directory = self._node_directory
         for path in sockets_of(directory / SCORES_SOCKET) if directory else ():
             node = socket.socket(socket.AF_UNIX)
@@ -264,6 +296,6 @@ class OwnLearner:
                 node.connect(str(path))
                 socket.send_fds(node, [request], fds)
                 return node
-            except OSError:  # a killed node has left its socket
+            except OSError:  # A killed node has left its socket file behind.
                 node.close()
         raise ConnectionError("this machine's node has ended")

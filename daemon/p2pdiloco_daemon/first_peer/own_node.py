@@ -27,12 +27,12 @@ from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
 
 LEAVE_S = 10.0
-"""The time within which a node exits, also one whose supervisor was killed."""
+"""The time that a node needs to exit, even if its supervisor was killed."""
 RESTARTS_MAX = 3
-"""A node that is killed more often than this probably runs out of memory each time."""
+"""The limit on restarts. A node that is killed more often probably runs out of memory."""
 POLL_S = 0.1
 DRAIN_S = 0.1
-"""The wait for the end of its output, which a killed node's children may hold open."""
+"""The longest wait for the end of the node's output, which its children may hold open."""
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,8 @@ async def run_own_node(
 ) -> str | None:
     """Runs `join` with the options `words` until it exits, and stops it when cancelled.
 
-    Returns why it has failed, or None if it has ended in order.
+    A node that is killed by a signal is restarted. Returns why the node has failed, or None if it
+    has ended normally.
     """
     if not await _is_vacated(directory):
         return f"another process runs the node in {directory}"
@@ -58,20 +59,27 @@ async def run_own_node(
         except OSError as error:
             return f"its node cannot be started: {error}"
         on_news(NodeNews())
-        if code >= 0:
-            return (output.error or output.last_line) if code else None
+        if code == 0:
+            return None
+        if code > 0:
+            return output.error or output.last_line
         logger.warning("this machine's node was killed by signal %d", -code)
     return "its node was killed again and again; `--memory` limits what it takes"
 
 
 def _invite(peer: FirstPeer) -> str:
-    """Returns the owner's own invite. Many routers do not lead an announced address back inside,
-    so it names a local one as well. This blocks."""
-    options, addresses = peer.options, peer.registry.run.addresses
+    """Returns the invite for the owner's own node. This blocks.
+
+    Many routers do not route their outer address back into the home network, so an invite with
+    announced addresses also names a local one.
+    """
+    options = peer.options
+    addresses = peer.registry.run.addresses
     host, port = options.listen
     if options.announced and port:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-        local = f"/ip{6 if ':' in host else 4}/{host}/tcp/{port}/p2p/{peer.identity.peer_id}"
+        family = "ip6" if ":" in host else "ip4"
+        local = f"/{family}/{host}/tcp/{port}/p2p/{peer.identity.peer_id}"
         addresses = (*addresses[: BOOTSTRAPS_MAX - 1], local)
     return options.owner_files.default_invite(options.owner, addresses, NEVER, OWNER_INVITE)
 
@@ -89,8 +97,11 @@ async def _is_vacated(directory: Path) -> bool:
 async def _run_supervised(
     arguments: Sequence[str], forkserver: Forkserver | None, output: CommandOutput
 ) -> int:
-    """Returns the node's exit code. One socket carries its output, and closes however this process
-    ends, which tells the node to leave."""
+    """Runs the node, and returns its exit code.
+
+    One socket carries the node's output. It closes however this process ends, which tells the node
+    to leave.
+    """
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
@@ -121,7 +132,7 @@ async def _stop(node: Process | ForkedProcess) -> None:
     """Stops the node while the bootstrap peer can still hear it leave. A second Ctrl-C kills it."""
     try:
         with suppress(ProcessLookupError, TimeoutError):
-            node.terminate()  # unlike the end of its socket, this reaches one that is importing
+            node.terminate()  # Unlike a closed socket, this reaches a node that is still importing.
             async with asyncio.timeout(LEAVE_S):
                 await node.wait()
     finally:
@@ -134,6 +145,7 @@ def _keep_line(line: str) -> None:
 
 
 def _take_event(on_news: Callable[[NodeNews], object], event: Event) -> None:
+    """Passes the node's training progress to `on_news`, and logs its notes and warnings."""
     if event.kind == "loss":
         on_news(NodeNews(*json.loads(event.text)))
     elif event.kind == "note":

@@ -1,4 +1,4 @@
-"""The owner's part in a run of `p2pdiloco train`: it trains here, and exports at the end."""
+"""The part of `p2pdiloco train` that trains on the owner's machine and exports the final model."""
 
 import asyncio
 import logging
@@ -34,21 +34,27 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OwnPart:
-    """A `Companion` of the bootstrap peer. `words` are the options of the node in `directory`."""
+    """The `Companion` that `train` runs beside the bootstrap peer."""
 
     directory: Path
+    """The directory of the owner's own node."""
     words: Sequence[str]
+    """The command-line options for that node."""
     forkserver: Forkserver | None
     export: Callable[[bool], Awaitable[None]]
-    """Takes whether it may evaluate. Where the bootstrap peer could not, it might hang too."""
+    """Exports the model. Its argument says whether the export may evaluate the model.
+
+    If the bootstrap peer's evaluation has failed, one during the export might hang.
+    """
     stays: bool
+    """Whether the bootstrap peer keeps running after the export, until Ctrl-C."""
     insists: bool
-    """Whether the owner has said how to train here, so that a node that cannot is an error."""
+    """Whether the owner gave options for training here, so that a node that fails is an error."""
     node_stays: bool = False
-    """Whether the node goes on answering with the final model, for as long as this peer `stays`."""
+    """Whether the node keeps answering with the final model, for as long as this peer `stays`."""
 
     async def run(self, peer: FirstPeer, observer: Observer | None, members: MembersWriter) -> None:
-        """Trains to the end and exports. Raises UserError if this machine cannot see the end."""
+        """Trains to the end and exports. Raises UserError if this machine cannot do its part."""
         if observer:
             await self._run_with_observer(peer, observer, members)
         else:
@@ -70,7 +76,7 @@ class OwnPart:
             if not self.node_stays:
                 training.cancel()
                 await asyncio.wait((training,))
-            await members.write()  # from which the export learns of the end
+            await members.write()  # The export learns from this file that the run has ended.
             await self.export(not observer.evaluation().problem)
             if self.stays:
                 _say_that_it_stays(peer, has_model=not training.done())
@@ -78,18 +84,25 @@ class OwnPart:
             peer.options.say("to see the result on the page again, add --stay")
 
     async def _run_without_observer(self, peer: FirstPeer) -> None:
-        """Only the node's exit tells of the run's end here, so a node that stays starts again."""
-        if problem := await self._run_node(peer, stays=False):
+        """Trains and exports when the bootstrap peer does not follow the merges.
+
+        Only the node's exit shows that the run has ended, so a node that is to stay is started
+        again.
+        """
+        problem = await self._run_node(peer, stays=False)
+        if problem:
             raise UserError(
                 f"this machine can neither follow the run nor train in it: {problem}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        if (await asyncio.to_thread(load_record, self.directory)).ended != "finished":
+        record = await asyncio.to_thread(load_record, self.directory)
+        if record.ended != "finished":
             return
         await self.export(True)
         if self.node_stays:
             _say_that_it_stays(peer, has_model=True)
-            if problem := await self._run_node(peer, stays=True):
+            problem = await self._run_node(peer, stays=True)
+            if problem:
                 logger.warning(_NOT_SERVED, problem)
         if self.stays:
             _say_that_it_stays(peer, has_model=False)
@@ -102,10 +115,12 @@ class OwnPart:
         stays: bool,
         on_news: Callable[[NodeNews], object] = lambda _: None,
     ) -> str | None:
-        words = [*self.words, "--stay" if stays else "--forget=stay"]  # a node remembers it
+        # A node remembers --stay from earlier starts, unless it is told to forget it.
+        words = [*self.words, "--stay" if stays else "--forget=stay"]
         return await run_own_node(peer, self.directory, words, self.forkserver, on_news)
 
     async def _members_gone(self, observer: Observer) -> None:
+        """Waits until all members have left, except the owner's node if that is to stay."""
         node = observer.shell.node.state
 
         def is_awaited(member: Member) -> bool:
@@ -114,6 +129,8 @@ class OwnPart:
         await _until(lambda: not any(map(is_awaited, node.membership.alive(node.now))))
 
     async def _train(self, peer: FirstPeer, observer: Observer) -> None:
+        """Runs the owner's node, and tells the owner if it stops before the run ends."""
+
         def on_news(news: NodeNews) -> None:
             observer.own.take(news, observer.shell.node.strategy.tokens_merged)
 
@@ -137,8 +154,9 @@ def _say_that_it_stays(peer: FirstPeer, *, has_model: bool) -> None:
 
 
 async def _go_on_at_enter(peer: FirstPeer, observer: Observer) -> None:
-    """Lets the owner give the orders of `start` and `finish` without a second terminal."""
-    node, options = observer.shell.node, peer.options
+    """Lets the owner press Enter to order `start` or `finish`, without a second terminal."""
+    node = observer.shell.node
+    options = peer.options
     if node.state.awaits_start and not node.strategy.tokens_merged:
         await _order_at_enter(options, Start(), lambda: node.state.awaits_start)
     while True:
@@ -150,7 +168,9 @@ async def _go_on_at_enter(peer: FirstPeer, observer: Observer) -> None:
 async def _order_at_enter(
     options: FirstPeerOptions, order: OrderBody, waits: Callable[[], object]
 ) -> None:
-    loop, entered = asyncio.get_running_loop(), asyncio.Event()
+    """Issues `order` if the owner presses Enter while `waits()` is still true."""
+    loop = asyncio.get_running_loop()
+    entered = asyncio.Event()
     if not _clear_input():
         return
     caveat = "; the run cannot be extended then" if isinstance(order, Finish) else ""
@@ -166,7 +186,7 @@ async def _order_at_enter(
 
 
 def _clear_input() -> bool:
-    """Drops what was typed. Returns False unless this process has a terminal's keyboard."""
+    """Discards pending keyboard input. Returns False unless we are a terminal's foreground job."""
     with suppress(OSError, termios.error):
         if os.tcgetpgrp(_STDIN) == os.getpgrp():
             termios.tcflush(_STDIN, termios.TCIFLUSH)

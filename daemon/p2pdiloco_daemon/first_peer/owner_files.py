@@ -1,7 +1,7 @@
-"""The invites and orders that owner commands store with the bootstrap peer.
+"""Stores the owner's invites and orders in the bootstrap peer's directory.
 
-The commands work beside a running bootstrap peer, which reads these files and never writes the
-orders. All calls block.
+The owner's commands use these files while the bootstrap peer runs, and the peer picks up new orders
+from them. Writers take turns through a lock file. All calls block.
 """
 
 import fcntl
@@ -29,9 +29,9 @@ from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 
 RELAY_INVITE = "relay"
-"""The name of the one that it hands to the relays of `--relay`."""
+"""The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
 OWNER_INVITE = "owner"
-"""The name of the one with which `train` joins on the owner's machine."""
+"""The name of the invite with which `train` joins on the owner's machine."""
 SHARED_INVITE = (
     "all who share an invite are one member: they have one voice, are left out together for a "
     "fault, and do not check each other's work. Give each person their own with "
@@ -40,15 +40,17 @@ SHARED_INVITE = (
 """The warning that goes with an invite that is not made for one person."""
 
 INVITE_DAYS = 30
-"""The lifetime of an invite; `bootstrap` prints a new one at each start."""
+"""The lifetime of an invite. `bootstrap` prints a new one at each start."""
 ID_CHARS = 8
-"""People name a member by the end of its peer id, and an invite by the start of its key."""
+"""The length of a short id: the end of a member's peer id, or the start of an invite's key."""
 _LOCK = "owner.lock"
 
 logger = logging.getLogger(__name__)
 
 
 class InviteEntry(BaseModel, frozen=True):
+    """An invite that the owner has made, without its secret key."""
+
     key: str
     """The public key, in hex."""
     name: str = ""
@@ -60,18 +62,21 @@ class InviteEntry(BaseModel, frozen=True):
 
 
 class OwnerFile(BaseModel, frozen=True):
+    """The content of `owner.json`."""
+
     key_path: str | None = None
     """Where `bootstrap` last found the owner's key."""
     invites: tuple[InviteEntry, ...] = ()
     began_with_tunnels: bool = False
-    """Whether a release that has tunnels signed the run. Only then does it use relays unasked."""
+    """Whether a release with tunnels signed the run. Only then are public relays a default."""
     relays: tuple[str, ...] = ()
-    """The relays that invites name, as the last start of the bootstrap peer has chosen them."""
+    """The relays that invites name, as chosen at the last start of the bootstrap peer."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerFiles:
-    """The files of the run `signed`, whose bootstrap peer has `directory`."""
+    """Reads and writes the owner's files of the run `signed`, in the bootstrap peer's
+    `directory`."""
 
     directory: Path
     signed: SignedSpec
@@ -80,15 +85,14 @@ class OwnerFiles:
         return read_model(self._path("owner.json"), OwnerFile) or OwnerFile()
 
     def issued(self) -> list[Order]:
-        """Returns the unverified orders that the commands have written."""
+        """Returns the orders that the commands have written, without verifying them."""
         try:
             return read_orders(self._path("issued.log"))
         except PeerError as error:
             raise self._damaged(error) from error
 
     def orders(self) -> OrderLog:
-        """Returns the verified orders: those issued here, and those that the bootstrap peer has
-        saved."""
+        """Returns the verified log of the orders that were issued here or saved by the peer."""
         log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
         try:
             for order in self.issued():
@@ -98,13 +102,14 @@ class OwnerFiles:
         return log
 
     def locked(self) -> AbstractContextManager[None]:
-        """Locks out the other commands, for one read and write or for one delivery."""
-        with disk_access(folder := self.directory / FOLDER):
+        """Returns a lock that keeps other commands out during one update or one delivery."""
+        folder = self.directory / FOLDER
+        with disk_access(folder):
             folder.mkdir(exist_ok=True)
         return _flocked(folder / _LOCK)
 
     def issue(self, log: OrderLog, owner: Identity, body: OrderBody) -> Order:
-        """Signs and saves an order. The caller has held the lock since it read `log`."""
+        """Signs and saves an order. The caller must have held the lock since it read `log`."""
         try:
             order = log.issue(body, time.time(), owner.sign)
         except PeerError as error:
@@ -113,6 +118,7 @@ class OwnerFiles:
         return order
 
     def keep(self, log: OrderLog) -> None:
+        """Replaces the file of issued orders with this log."""
         write_orders(self._path("issued.log"), log.orders)
 
     def remember_key(self, key_path: Path) -> None:
@@ -120,6 +126,7 @@ class OwnerFiles:
             self._write(key_path=str(key_path.absolute()))
 
     def note_new_run(self) -> None:
+        """Records that the run was signed by a release with tunnels."""
         with self.locked():
             self._write(began_with_tunnels=True)
 
@@ -141,8 +148,11 @@ class OwnerFiles:
     def default_invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
     ) -> str:
-        """Returns the invite of `name`. It keeps its key, so that one revocation closes all
-        copies."""
+        """Returns the standing invite of `name`.
+
+        It has the same key each time, so that one revocation closes all copies. After a revocation
+        it gets a new key.
+        """
         if not self.signed.spec.security.members_only:
             return self._signed_invite(owner, addresses, expires_at, None)
         path = self._key_path(name)
@@ -152,23 +162,27 @@ class OwnerFiles:
                 with disk_access(path):
                     path.unlink()
                 key = Identity.load_or_create(path)
-            with logging_store_errors():  # a full disk must not keep the peer from serving
+            with logging_store_errors():  # A full disk must not keep the peer from serving.
                 self._record(key, name, expires_at)
         return self._signed_invite(owner, addresses, expires_at, key)
 
     def invite_like(self, printed: str, name: str) -> str:
-        """Returns the invite of `name`, with the addresses and expiry of one that the bootstrap
-        peer has printed. It signs with the key where the bootstrap peer found it."""
-        key_path, like = self.read().key_path, read_invite(printed)
+        """Returns the invite of `name`, with the addresses and expiry of the invite `printed`.
+
+        The owner's key is read from where the bootstrap peer found it.
+        """
+        key_path = self.read().key_path
+        like = read_invite(printed)
         assert key_path, "the bootstrap peer has started"
         owner = Identity.load_or_create(Path(key_path))
         return self.default_invite(owner, like.bootstraps, like.expires_at, name)
 
     def invitees(self) -> tuple[str, ...]:
-        """Returns the names of the people whom `default_invite` has invited, unless revoked."""
-        orders, ours = self.orders(), (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
+        """Returns the names of the people who have a standing invite that is not revoked."""
+        orders = self.orders()
+        reserved = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
         names = (each.name for each in self.read().invites if not is_closed(orders, each.key))
-        people = (name for name in names if name not in ours and self._key_path(name).exists())
+        people = (name for name in names if name not in reserved and self._key_path(name).exists())
         return tuple(dict.fromkeys(people))
 
     def _signed_invite(
@@ -178,6 +192,7 @@ class OwnerFiles:
         return make_invite(owner, self.signed.run_id, addresses, expires_at, key, relays)
 
     def _key_path(self, name: str) -> Path:
+        """Returns the key file of an invite. A name that is unsafe in a path is hashed."""
         if name == DEFAULT_INVITE:
             return self._path("invite.key")
         is_plain = re.fullmatch("[a-z0-9-]{1,64}", name)
@@ -185,8 +200,10 @@ class OwnerFiles:
         return self._path(f"{stem}-invite.key")
 
     def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
+        """Adds an invite to `owner.json`, replacing any entry with the same key."""
         entry = InviteEntry(key=key.public_key, name=name, expires_at=expires_at)
-        self._write(invites=(*(e for e in self.read().invites if e.key != entry.key), entry))
+        others = [each for each in self.read().invites if each.key != entry.key]
+        self._write(invites=(*others, entry))
         return entry
 
     def _write(self, **fields: object) -> None:
@@ -203,14 +220,14 @@ class OwnerFiles:
 
 
 def lock_after_commands(directory: Path) -> BinaryIO:
-    """Locks the directory, after waiting for a command that stands in for the bootstrap peer."""
+    """Locks the directory, after waiting for any command that stands in for the bootstrap peer."""
     path = directory / FOLDER / _LOCK
     with _flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)
 
 
 def is_closed(orders: OrderLog, invite: str) -> bool:
-    """Whether the invite admits no newcomers any more."""
+    """Whether the invite with this public key is revoked, and admits no more newcomers."""
     return orders.revocation_of("", invite) is not None
 
 

@@ -1,4 +1,4 @@
-"""Decides at which relays the tunnels of a run meet, and tells the owner what that means."""
+"""Chooses the relays at which a run's tunnels meet, and explains the choice to the owner."""
 
 import ipaddress
 from collections.abc import Sequence
@@ -18,15 +18,17 @@ from p2pdiloco_bootstrap.membership.relay_urls import (
 )
 
 PUBLIC = "public"
-"""The word of `--meet-at` for the default list."""
+"""The value of `--meet-at` that stands for the default list of relays."""
 
 
 @dataclass(frozen=True, slots=True)
 class RelayChoice:
+    """The relays that were chosen for a run, or the reason why there are none."""
+
     names: tuple[str, ...] = ()
     """The relays that the invites name; see `relay_urls`."""
     why_none: str | None = None
-    """Why there are none, unless the owner has asked for that or needs none."""
+    """Why there are no relays. It is None if the owner has asked for none, or needs none."""
 
     def notice(self) -> str | None:
         """Returns the line that is printed below the invite."""
@@ -45,16 +47,17 @@ class RelayChoice:
 
 
 def meeting_place(text: str) -> str:
-    """Checks one value of `--meet-at`. Raises UserError."""
+    """Validates and returns one value of `--meet-at`. Raises UserError if it is invalid."""
     return text if text in (PUBLIC, OWN_RELAYS, NO_RELAYS) else relay_url(text)
 
 
 def choose_relays(
     asked: Sequence[str], *, is_older_run: bool, listen_host: str, upnp: bool, has_tickets: bool
 ) -> RelayChoice:
-    """Returns what the owner has `asked` for with `--meet-at`, or else the default.
+    """Returns the relays that the owner has `asked` for with `--meet-at`, or else the default.
 
-    An older run began before there were tunnels, so its members have agreed to no third party.
+    `is_older_run` says that the run began before there were tunnels, so that its members have not
+    agreed to a third party. `has_tickets` says that the run has dedicated relays.
     """
     if asked:
         return RelayChoice(named_relays(asked))
@@ -74,7 +77,7 @@ def choose_relays(
 
 
 def named_relays(asked: Sequence[str]) -> tuple[str, ...]:
-    """Returns the names for the values of `--meet-at`. Raises UserError if they do not fit."""
+    """Expands the values of `--meet-at` to relay names. Raises UserError if they are invalid."""
     if NO_RELAYS in asked:
         if set(asked) != {NO_RELAYS}:
             raise UserError(f"--meet-at {NO_RELAYS} contradicts the other places; leave one out")

@@ -1,8 +1,10 @@
-"""Decides which states the bootstrap peer keeps for a rollback.
+"""Decides which earlier states of the model the bootstrap peer keeps for a rollback.
 
-It keeps the one with the best score, one before each amendment, and others that lie further apart
-the older they are. A best one that the write budget does not allow waits in memory, one before an
-amendment overdraws it, and any other is skipped.
+It keeps three kinds of state, which differ in what happens when the write budget is spent:
+
+- The state with the best evaluation result waits in memory until it can be written.
+- The state before each amendment is written anyway, and overdraws the budget.
+- Other states are skipped. They are thinned so that older ones lie further apart.
 """
 
 import asyncio
@@ -27,26 +29,34 @@ from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 
 STATES_MAX = 8
-"""Enough for ages from minutes to days, each about four times the last."""
+"""The most states that are kept: enough for ages from minutes to days, in steps of about 4x."""
 BYTES_MAX = 20_000_000_000
-"""The most disk space for all kept states, unless that is less than two of them."""
+"""The most disk space for all kept states. It is raised if two states need more."""
 FREE_SHARE = 1 / 4
-"""Their largest share of the space that would be free without them."""
+"""Kept states take at most this share of the space that would be free without them."""
 KEPT_SHARE = CHECKPOINT_SHARE / 2
-"""Their share of the write budget. The best model has as much."""
+"""The share of the write budget for kept states. The best model gets the same share."""
 PERIOD_S = 60.0
-"""A period without a score ends with a state that has none."""
-WHOLE_TRIES, WHOLE_POLL_S = 20, 0.05
-"""How long an amendment waits for a merge that is being applied. Its rates start two later."""
+"""If no evaluation has offered a state for this long, one is offered without a result."""
+WHOLE_TRIES = 20
+"""How often an amendment polls for a whole model while a merge is being applied.
+
+The short delay is harmless, because the amended rates start two merges later.
+"""
+WHOLE_POLL_S = 0.05
+"""The time between those polls."""
 REACH_S = 2 * 86_400.0
-"""The age beyond which one state is enough. It covers a weekend."""
+"""Of the states that are older than this, one is enough. Two days cover a weekend."""
 KEPT = "kept state"
+"""The name of the kept states' writes in the disk queue."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
+    """A state that may be kept: its description, and its content."""
+
     kept: KeptState
     checkpoint: Checkpoint
 
@@ -55,25 +65,29 @@ class CheckpointRetention:
     """Saves and thins the kept states. The constructor reads the directory, and blocks."""
 
     def __init__(self, files: OwnerFiles, node: CoreState, storage: NodeStorage) -> None:
-        self._files, self._node, self._storage = files, node, storage
-        self._disk = storage.kept = KeptStates(kept_folder(files.directory), storage.store.scratch)
+        self._files = files
+        self._node = node
+        self._storage = storage
+        self._disk = KeptStates(kept_folder(files.directory), storage.store.scratch)
+        storage.kept = self._disk
         self._num_bytes = sum(map(storage.replica.state_bytes, range(len(node.registers))))
         storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
         self._written = self._disk.listed()
         self._unwritten: KeptState | None = None
-        """The best one, until it is written."""
+        """The best state, while it waits to be written."""
         self._lacks_room = False
         self._has_score = False
-        """Whether a score has come in this period."""
+        """Whether an evaluated state has been offered in this period."""
         with logging_store_errors():
             self._disk.keep_only(self._written)
 
     @property
     def best(self) -> KeptState | None:
+        """The kept state with the lowest loss, whether or not it is on disk yet."""
         return self._unwritten or best_of(self._written)
 
     def candidate(self) -> Candidate | None:
-        """Returns the current model, if each fragment has a merge whose record the core knows."""
+        """Returns the current model, or None unless it is whole and the core knows its merges."""
         checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
         heads = [records[-1] for _, records in checkpoint if records]
         is_mixed = self._node.going_back or self._node.change
@@ -88,13 +102,16 @@ class CheckpointRetention:
         return Candidate(kept, checkpoint)
 
     def offer(self, candidate: Candidate, loss: float | None = None) -> None:
+        """Keeps the candidate if it is the best so far, or if the write budget allows it now."""
         kept = candidate.kept.model_copy(update={"loss": loss})
         self._has_score |= loss is not None
         same = [each for each in self._written if each.version == kept.version]
         if same and (loss is None or same[0].loss is not None):
             return
-        disk, write = self._storage.disk, partial(self._write, replace(candidate, kept=kept))
-        if best_of([*filter(None, [self.best]), kept]) is kept:
+        disk = self._storage.disk
+        write = partial(self._write, replace(candidate, kept=kept))
+        contenders = [self.best, kept] if self.best else [kept]
+        if best_of(contenders) is kept:
             self._unwritten = kept
             disk.defer(KEPT, write)
             disk.save_deferred()
@@ -102,27 +119,31 @@ class CheckpointRetention:
             disk.save(KEPT, write)
 
     async def run(self) -> None:
-        """Keeps states by time while evaluation is slow, or off."""
+        """Offers a state in each period without an evaluation, since evaluation may be slow or
+        off."""
         while True:
             self._has_score = False
             await asyncio.sleep(PERIOD_S)
-            if not self._has_score and (candidate := self.candidate()):
+            candidate = None if self._has_score else self.candidate()
+            if candidate:
                 self.offer(candidate)
 
     async def keep_before(self, orders: Iterable[Order]) -> None:
-        """Keeps the current model if one of these orders, which it has yet to follow, amends."""
+        """Keeps the current model if any of these orders, which are yet to apply, is an
+        amendment."""
         numbers = [order.number for order in orders if isinstance(order.body, Amendment)]
         if not numbers:
             return
         for _ in range(WHOLE_TRIES):
-            if candidate := self.candidate():
+            candidate = self.candidate()
+            if candidate:
                 self._storage.disk.try_spend(KEPT, is_forced=True)
                 break
             await asyncio.sleep(WHOLE_POLL_S)
         self._storage.disk.save(KEPT, self._write_before, min(numbers), candidate)
 
     async def reset_scores(self, best: ScoredModel | None) -> None:
-        """Gives the best model's state its new score, and clears the scores of all others."""
+        """Gives the best model's state its new loss, and clears the losses of all other states."""
 
         def describe() -> None:
             for kept in self._disk.listed():
@@ -134,7 +155,10 @@ class CheckpointRetention:
         await self._storage.disk.run(describe)
 
     def _write_before(self, number: int, candidate: Candidate | None) -> None:
-        """Saves and marks the state. Where that fails, the newest kept one gets the mark."""
+        """Saves the candidate, marked as the state before the order with this number.
+
+        If that is not possible, the newest kept state gets the mark, unless it already has one.
+        """
         mark = {"before_order": number}
         try:
             if candidate:
@@ -148,10 +172,13 @@ class CheckpointRetention:
                 self._written = self._disk.listed()
 
     def _write(self, candidate: Candidate) -> None:
-        """Saves a state, or adds to its description, in the disk thread."""
-        kept, before = candidate.kept, self._disk.listed()
+        """Saves a state, or updates its description if it is already kept. Runs in the disk
+        thread."""
+        kept = candidate.kept
+        before = self._disk.listed()
         try:
-            if same := next((each for each in before if each.targets == kept.targets), None):
+            same = next((each for each in before if each.targets == kept.targets), None)
+            if same:
                 loss = same.loss if kept.loss is None else kept.loss
                 known = {"loss": loss, "before_order": same.before_order or kept.before_order}
                 self._disk.describe(same.model_copy(update=known))
@@ -163,25 +190,36 @@ class CheckpointRetention:
                 self._unwritten = None
 
     def _add(self, candidate: Candidate, before: Sequence[KeptState]) -> None:
-        """Saves a new state if it survives the thinning, and removes others. A version names one
-        state, so it replaces an ordinary one of its version."""
-        kept, capacity = candidate.kept, self._capacity(len(before))
+        """Saves a new state if it would survive the thinning, and removes the states that do not.
+
+        The owner names a state by its version, so only one state of each version is kept. The new
+        state replaces an earlier one, unless that is the best, precedes an amendment, or is the
+        target of a rollback.
+        """
+        kept = candidate.kept
+        capacity = self._capacity(len(before))
         epoch = min(each.records[-1].epoch for each in candidate.checkpoint)
         others = [each for each in before if each.version != kept.version]
         after = sorted([*others, kept], key=lambda each: each.taken_at)
         if not capacity or kept not in thinned(after, capacity):
             return
-        if rival := next((each for each in before if each not in others), None):
+        same_version = next((each for each in before if each not in others), None)
+        if same_version:
             with self._files.locked():
-                is_best = rival is best_of([*before, kept])
-                if is_best or rival.before_order or rival.version in self._named(epoch):
+                is_best = same_version is best_of([*before, kept])
+                if (
+                    is_best
+                    or same_version.before_order
+                    or same_version.version in self._rollback_versions(epoch)
+                ):
                     return
                 self._disk.keep_only(others)
         self._disk.write(kept, candidate.checkpoint)
-        with self._files.locked():  # no order may name a state while it is removed
-            self._disk.keep_only(thinned(after, capacity, self._named(epoch)))
+        with self._files.locked():  # No rollback may name a state while it is being removed.
+            self._disk.keep_only(thinned(after, capacity, self._rollback_versions(epoch)))
 
     def _capacity(self, num_kept: int) -> int:
+        """Returns how many states fit on the disk, and warns once if none does."""
         with disk_access(self._files.directory):
             free_bytes = free_disk_bytes(self._files.directory)
         num = capacity_of(self._num_bytes, free_bytes + num_kept * self._num_bytes)
@@ -190,23 +228,29 @@ class CheckpointRetention:
         self._lacks_room = not num
         return num
 
-    def _named(self, epoch: int) -> list[int]:
-        """Returns the versions that orders after this epoch name, and that are still needed."""
-        with suppress(UserError):  # the watcher of orders reports a damaged file
+    def _rollback_versions(self, epoch: int) -> list[int]:
+        """Returns the target version of the newest rollback after this epoch, as a list of 0 or
+        1."""
+        with suppress(UserError):  # `OrderWatcher` reports a damaged file.
             later = (order.body for order in self._files.issued() if order.number > epoch)
             return [body.version for body in later if isinstance(body, Rollback)][-1:]
         return []
 
 
 def capacity_of(state_bytes: int, free_bytes: int) -> int:
+    """Returns how many states may be kept, given the space that would be free without them."""
     room = min(max(BYTES_MAX, 2 * state_bytes), int(FREE_SHARE * free_bytes))
     return min(STATES_MAX, room // state_bytes)
 
 
 def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) -> list[KeptState]:
-    """Drops all but `num` of the states, which are oldest first. The best and the `named` versions
-    always stay. Those before recent amendments go last, in up to half of the places."""
-    best, now = best_of(states), states[-1].taken_at
+    """Returns the `num` states that are most worth keeping. `states` must be oldest first.
+
+    The best state and the `named` versions always stay, even beyond `num`. States from before
+    recent amendments are dropped last, and may fill half of the places, or at least two.
+    """
+    best = best_of(states)
+    now = states[-1].taken_at
     fixed = [each for each in states if each is best or each.version in named]
     marked = [each for each in states if each.before_order and now - each.taken_at <= REACH_S]
     spared = _spaced(marked, max(2, num // 2), fixed)
@@ -214,16 +258,23 @@ def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) 
 
 
 def _spaced(states: Sequence[KeptState], num: int, fixed: Sequence[KeptState]) -> list[KeptState]:
-    """Drops those that leave the smallest gaps, until `num` or only the `fixed` are left."""
+    """Drops the states that leave the smallest gaps, until `num` or only `fixed` ones are left."""
     kept = list(states)
-    while len(kept) > num and (free := [i for i, each in enumerate(kept) if each not in fixed]):
+    while len(kept) > num:
+        droppable = [i for i, each in enumerate(kept) if each not in fixed]
+        if not droppable:
+            break
         ages_s = [max(0.0, kept[-1].taken_at - each.taken_at) + PERIOD_S for each in kept]
-        del kept[min(free, key=partial(_gap_without, ages_s))]
+        del kept[min(droppable, key=partial(_gap_without, ages_s))]
     return kept
 
 
 def _gap_without(ages_s: Sequence[float], index: int) -> float:
-    """Returns the ratio of the ages next to a state. The one with the lowest is dropped first."""
+    """Returns the gap that dropping a state would leave, as the ratio of its neighbours' ages.
+
+    The newest state is never worth dropping. The oldest is, once the next one is also older than
+    `REACH_S`.
+    """
     if index == len(ages_s) - 1:
         return float("inf")
     if index == 0:

@@ -1,4 +1,4 @@
-"""Finds what belongs to a run's file: the owner's key, and the bootstrap peer's directory."""
+"""Finds the owner's key and the bootstrap peer's directory that belong to a run's TOML file."""
 
 from pathlib import Path
 
@@ -15,7 +15,9 @@ def owner_key_path(spec_path: Path) -> Path:
 
 
 def read_owner(spec_path: Path) -> Identity:
-    if not (path := owner_key_path(spec_path)).exists():
+    """Loads the owner's key from beside the run's file. Raises UserError if it is missing."""
+    path = owner_key_path(spec_path)
+    if not path.exists():
         raise UserError(
             f"{path}: the owner's key is missing; restore it, or describe a new run with "
             "`p2pdiloco new` (a run can be started only with the key that owns it). For a copied "
@@ -25,10 +27,14 @@ def read_owner(spec_path: Path) -> Identity:
 
 
 def first_peer_directory(name: str, owner: str) -> Path:
-    """Returns the default directory of the run of that name and public key. Many runs are called
-    "run", so only the first of them gets the plain name."""
-    plain, own = bootstrap_directory(name), bootstrap_directory(f"{name}-{owner[:ID_CHARS]}")
-    if own.exists():
-        return own
+    """Returns the default directory of the run with this name and this owner's public key.
+
+    Many runs are called "run", so only the first gets the plain name. The directories of the others
+    also have the start of the key in their name.
+    """
+    plain = bootstrap_directory(name)
+    with_key = bootstrap_directory(f"{name}-{owner[:ID_CHARS]}")
+    if with_key.exists():
+        return with_key
     started = read_signed_spec(plain) if plain.is_dir() else None
-    return own if started and started.owner != owner else plain
+    return with_key if started and started.owner != owner else plain

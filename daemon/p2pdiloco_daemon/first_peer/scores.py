@@ -1,4 +1,4 @@
-"""The bootstrap peer's stored scores, and what they tell the owner."""
+"""The stored results of the bootstrap peer's evaluations, and their summary for the owner."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -14,46 +14,55 @@ from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
 
 _Curve = tuple[tuple[int, float], ...]
+"""Pairs of the merged tokens and the value at that point."""
 
 
 class Result(BaseModel, frozen=True):
-    """The scores on the full sample that end a run whose curve is of a part of it."""
+    """The final results on the full sample, for a run whose curve used only a part of it."""
 
     base: Measured | None
     final: ScoredModel
     best: ScoredModel | None
-    """The better one of the final model and the curve's best."""
+    """The better of the final model and the curve's best model."""
 
 
 class Scores(BaseModel, frozen=True):
+    """The content of the scores file: all evaluation results of the run so far."""
+
     newest: ScoredModel | None = None
+    """The model that was evaluated last."""
     curve: _Curve = ()
     accuracy_curve: _Curve = ()
     base: Measured | None = None
-    """The score before training, kept apart so that no thinning or rollback drops it."""
+    """The result before training. It is apart from the curve, so thinning or a rollback keeps
+    it."""
     samples: tuple[Sample, ...] | None = None
-    """Of the `newest` model, if it was final. A task without prompts has an empty tuple."""
+    """The answers of the `newest` model, if that was final. A task without prompts has none."""
     precisions: tuple[str, ...] = ()
-    """Those of all scores so far, in the order of their first use."""
+    """The precisions of all evaluations so far, in the order of their first use."""
     beaten: tuple[int, int] | None = None
-    """The epoch and the merges of the model evaluated last, if the best one is to replace it."""
+    """The epoch and merge count of the model evaluated last, if the best model is to replace it."""
     sample_share: float = FULL_SAMPLE
     """The part of the held-out sample on which `newest`, `base` and the curves were evaluated."""
     result: Result | None = None
-    """Of the `newest` model, if it was final and `sample_share` is less than the full sample."""
+    """The result on the full sample, if `newest` was final and was evaluated on only a part."""
 
     def on_sample(self, sample_share: float) -> "Scores":
-        """Returns the scores that compare with those of this sample, which are all or none."""
+        """Returns these results if they are of this part of the sample, and otherwise empty
+        ones."""
         if sample_share == self.sample_share:
             return self
         return Scores(sample_share=sample_share)
 
     def fullest_score(self, scored: ScoredModel) -> ScoredModel:
-        """Returns the model with its score on the full sample, if the result has that."""
+        """Returns the model with its result on the full sample if known, and otherwise
+        unchanged."""
         known = (self.result.final, self.result.best) if self.result else ()
         return next((each for each in known if each and each.has_weights_of(scored)), scored)
 
     def followed_by(self, scored: ScoredModel) -> "Scores":
+        """Returns the results with a new model added, and without what described the previous
+        one."""
         return Scores(
             newest=scored,
             base=self.base,
@@ -64,13 +73,19 @@ class Scores(BaseModel, frozen=True):
         )
 
     def with_precision(self, measured: Measured, before: "Scores") -> "Scores":
-        """Notes the precision of a new score. Earlier releases noted none, and had only float32."""
-        earlier = self.precisions or (("float32",) if before.curve else ())
+        """Adds the precision of a new evaluation to `precisions`.
+
+        A curve without any recorded precision is from an earlier release, which always used
+        float32.
+        """
+        earlier = self.precisions
+        if not earlier and before.curve:
+            earlier = ("float32",)
         precisions = tuple(dict.fromkeys((*earlier, measured.precision)))
         return self.model_copy(update={"precisions": precisions})
 
     def scalars(self, measured: Measured, scale: Scale) -> dict[str, float]:
-        """Names a score for TensorBoard, where each precision and sample has its own curve."""
+        """Returns a result by TensorBoard tag. Each precision and sample has its own curve."""
         is_first = measured.precision == self.precisions[0]
         name = "held_out" if is_first else f"held_out_{measured.precision}"
         if self.sample_share < FULL_SAMPLE:
@@ -79,16 +94,19 @@ class Scores(BaseModel, frozen=True):
         return {f"{scale.name}/{name}": scale.of(measured.loss)} | accuracies
 
     def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
-        newest, base = self.newest, self.base
-        base = None if base and newest and base.precision != newest.precision else base
-        last = newest.precision if newest else None
+        """Summarizes the results for the status page. A final model shows its `result`."""
+        newest = self.newest
+        base = self.base
+        if base and newest and base.precision != newest.precision:
+            base = None
+        last_precision = newest.precision if newest else None
         start = ((0, base.loss),) if base else ()
         accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
         if is_final and self.result:
             base = self.result.base
             newest = self.result.final
             best = self.result.best
-        elif best and best.sample_share != self.sample_share:  # it is evaluated again soon
+        elif best and best.sample_share != self.sample_share:  # It will soon be evaluated again.
             best = None
         evaluation = Evaluation(
             loss=newest.loss if newest else None,
@@ -99,7 +117,7 @@ class Scores(BaseModel, frozen=True):
             best_tokens=best.tokens if best else None,
             curve=(*start, *self.curve),
             curve_sample_share=self.sample_share,
-            precisions=sorted(self.precisions, key=lambda each: each == last),
+            precisions=sorted(self.precisions, key=lambda each: each == last_precision),
             comparison=_comparison(base, newest, scale) if is_final and newest else None,
             samples=(self.samples or ()) if is_final else (),
         )
@@ -111,7 +129,9 @@ def read_scores(directory: Path) -> Scores:
 
 
 def _as_rewards(losses: Evaluation) -> Evaluation:
-    of, best = Scale(is_reward=True).of, losses.best_loss
+    """Moves an RL run's results from the fields for losses to those for rewards."""
+    of = Scale(is_reward=True).of
+    best = losses.best_loss
     curve = [(tokens, of(loss)) for tokens, loss in losses.curve]
     return replace(
         losses,
@@ -126,6 +146,7 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
 
 
 def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
+    """Returns the sentence that compares the final model with the base."""
     what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
     what += on_sample(final.sample_share)
     if base is None:
@@ -145,6 +166,8 @@ def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
     if value is None:
         return points
     curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
-    if len(curve) >= CURVE_POINTS_MAX:  # one place is the base's
-        del curve[min(range(1, len(curve) - 1), key=lambda i: curve[i + 1][0] - curve[i - 1][0])]
+    if len(curve) >= CURVE_POINTS_MAX:  # One place is reserved for the base.
+        inner = range(1, len(curve) - 1)
+        most_crowded = min(inner, key=lambda i: curve[i + 1][0] - curve[i - 1][0])
+        del curve[most_crowded]
     return tuple(curve)

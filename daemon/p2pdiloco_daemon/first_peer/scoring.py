@@ -1,4 +1,8 @@
-"""Evaluates a model on held-out data and has it answer prompts, in a child process."""
+"""Evaluates a model on held-out data, and generates its answers to prompts, in a child process.
+
+The bootstrap peer loads no model itself. `examine` starts the child, which runs `_score_here`. This
+is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
+"""
 
 import asyncio
 import math
@@ -52,50 +56,62 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.preflight.room import Room
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
+"""The time limit of a child that only checks whether the model fits in memory."""
 HELD_OUT_TASKS = 64
-"""The tasks of an RL evaluation, with fixed noise. They give a 0 or 1 reward within 0.06."""
+"""The number of tasks in an RL evaluation, which are played with fixed sampling noise.
+
+For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
+"""
 
 
 class GaveWay(ConnectionError):
-    """The evaluation was ended, because this machine's node has started, pauses or leaves."""
+    """The evaluation was cancelled, because this machine's node is starting, pausing or leaving."""
 
 
 class NotEnoughMemory(UserError):
-    """This machine has no room for an evaluation now."""
+    """This machine does not have enough free memory for an evaluation now."""
 
 
 class ScorerHangs(UserError):
-    """The child has hung before its first result."""
+    """The child process hung before it had any result."""
 
 
 class ScoreOptions(NamedTuple):
-    """What the child does, beside evaluating the anchors that it is given."""
+    """How to evaluate, and what to do besides evaluating the given anchors."""
 
     base: bool = False
+    """Whether to evaluate the model before training too."""
     samples: bool = False
+    """Whether to generate the answers to held-out prompts, before and after training."""
     is_urgent: bool = False
+    """Whether the child runs at normal priority, instead of in the background."""
     is_final: bool = False
     """Whether the run has ended, so that no later evaluation makes up for a failure."""
     sample_share: float = FULL_SAMPLE
+    """The part of the held-out sample to evaluate on."""
 
 
 class Findings(NamedTuple):
+    """The results of one evaluation. Whatever was not asked for, or not reached, stays empty."""
+
     merged: Measured | None = None
     base: Measured | None = None
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
-    """Why the child has ended before it had all that was wanted."""
+    """Why the evaluation ended before it had everything that was wanted."""
     sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample that the scores are of."""
+    """The part of the held-out sample on which the results were computed."""
 
 
 class ScoreRequest(NamedTuple):
+    """What the child process is asked to do."""
+
     directory: Path
     wanted: ScoreOptions
     has_anchors: bool = False
-    """They come on the child's stdin."""
+    """Whether the child's stdin is a file with the weights to evaluate."""
     is_dry: bool = False
-    """Whether the child only looks for room."""
+    """Whether the child only checks that the model fits in memory."""
     threads: int = 1
     device: str = "auto"
 
@@ -113,7 +129,11 @@ def why_unscored(spec: RunSpec) -> str | None:
 
 
 async def why_no_room(spec: RunSpec, directory: Path, device: str) -> str | None:
-    """Returns why this machine cannot evaluate, if that is so. Only a child may ask a GPU."""
+    """Returns why this machine lacks the memory to evaluate, or None if it has enough.
+
+    If the host's memory is too small, a child looks for a GPU, which the daemon itself must not
+    touch.
+    """
     if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
@@ -132,16 +152,20 @@ async def examine(
     patience: int = 1,
     device: str = "auto",
 ) -> Findings:
-    """Evaluates the anchors, if any, and then does what else is wanted. A loss may be NaN.
-    Raises UserError or OSError, unless the child has found something before it failed.
-    `patience` is a factor on the watchdog's deadlines."""
-    found, plays = Findings(), spec.traits.rolls_out
-    watchdog = Watchdog(patience * (LONG_DEADLINE_S if plays else DEADLINE_S))
+    """Evaluates the anchors, if any, in a child process, along with whatever `wanted` asks for.
+
+    A returned loss may be NaN. If the child fails after its first result, the findings so far are
+    returned with a `problem`. An earlier failure raises UserError or OSError. `patience` multiplies
+    the watchdog's deadlines.
+    """
+    found = Findings()
+    rolls_out = spec.traits.rolls_out
+    watchdog = Watchdog(patience * (LONG_DEADLINE_S if rolls_out else DEADLINE_S))
 
     async def keep(findings: Findings) -> None:
         nonlocal found
         found = findings
-        watchdog.progress(Activity.PLAYING if plays else Activity.SCORING)
+        watchdog.progress(Activity.PLAYING if rolls_out else Activity.SCORING)
 
     request = ScoreRequest(
         directory, wanted, has_anchors=bool(anchors), threads=threads, device=device
@@ -154,9 +178,8 @@ async def examine(
             )
     except (UserError, ChildFailed) as error:
         if not (found.merged or found.base):
-            raise (ScorerHangs if isinstance(error, ChildHung) else UserError)(
-                str(error)
-            ) from error
+            error_type = ScorerHangs if isinstance(error, ChildHung) else UserError
+            raise error_type(str(error)) from error
         return found._replace(problem=str(error))
     if findings.problem:
         raise NotEnoughMemory(findings.problem)
@@ -167,7 +190,10 @@ async def examine(
 async def weights_file(
     directory: Path, anchors: Sequence[Vector], spare_bytes: int = 0
 ) -> AsyncIterator[IO[bytes]]:
-    """Yields an unnamed file in memory, or on disk if that would not leave `spare_bytes`."""
+    """Yields an unnamed file with the anchors, for another process to read.
+
+    The file is in memory, or on disk if less than `spare_bytes` of memory would stay free.
+    """
     file = await asyncio.to_thread(_unnamed_file, directory, anchors, spare_bytes)
     try:
         yield file
@@ -176,6 +202,7 @@ async def weights_file(
 
 
 def samples_of(before: Answers, after: Answers) -> tuple[Sample, ...]:
+    """Pairs each prompt's answer before training with its answer after training."""
     pairs = zip(before, after, strict=True)
     return tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
 
@@ -185,8 +212,9 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
     if free_host_bytes() >= max(spare_bytes, num_bytes) + num_bytes:
         fd = open_memory_file(num_bytes)
         with mmap.mmap(fd, num_bytes) as memory:
-            for piece in (piece for anchor in anchors for piece in pieces(anchor)):
-                memory.write(piece.data)
+            for anchor in anchors:
+                for piece in pieces(anchor):
+                    memory.write(piece.data)
         return open(fd, "rb", buffering=0)
     file = TemporaryFile(dir=directory)  # noqa: SIM115  # the caller closes it
     try:
@@ -199,10 +227,10 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
 
 
 def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Findings:
-    """Evaluates in the child, and reports each result at once so that no failure loses it."""
+    """Evaluates in the child process, and reports each result at once so that none is lost."""
     if not request.wanted.is_urgent:
         work_in_background()
-    # imported late: this takes seconds, which should be spent at low priority too
+    # These imports take seconds, which should be spent at low priority too.
     import torch
 
     from p2pdiloco.models.run_model import set_weights
@@ -224,11 +252,11 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     model = None if signed.spec.traits.rolls_out else load_to_score(task, room)
 
-    def measure(anchors: Sequence[Vector]) -> Measured:
+    def evaluate(anchors: Sequence[Vector]) -> Measured:
         if model is None:
-            return _measure_reward(task, room, anchors)
+            return _evaluate_reward(task, room, anchors)
         set_weights(model, task.spec, anchors)
-        return _measure(task, model, request.wanted.sample_share)
+        return _evaluate_loss(task, model, request.wanted.sample_share)
 
     found = Findings(sample_share=request.wanted.sample_share)
     report(found)
@@ -236,12 +264,11 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(signed.spec)]
             anchors = mapped_anchors(sys.stdin.fileno(), sizes)
-            found = found._replace(merged=measure(anchors))
+            found = found._replace(merged=evaluate(anchors))
             report(found)
         if request.wanted.base:
-            report(
-                found := found._replace(base=measure(base_anchors(request.directory, signed.spec)))
-            )
+            found = found._replace(base=evaluate(base_anchors(request.directory, signed.spec)))
+            report(found)
         if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
             before = answers_of(task, model)
@@ -255,13 +282,14 @@ def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
     assert spec.genesis
     anchors = []
     for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True):
-        with disk_access(path := genesis_path(directory, p.index)), path.open("rb") as file:
+        path = genesis_path(directory, p.index)
+        with disk_access(path), path.open("rb") as file:
             data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         anchors.append(unpack_state(data, p.index, p.size, digest).anchor)
     return anchors
 
 
-def _measure(task: "Task", model: "PreTrainedModel", sample_share: float) -> Measured:
+def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) -> Measured:
     score = task.score_part(model, sample_share)
     if score is None:
         raise UserError("the run's task has no held-out evaluation")
@@ -269,8 +297,11 @@ def _measure(task: "Task", model: "PreTrainedModel", sample_share: float) -> Mea
     return Measured(score.nats_per_token, accuracy, num_examples=score.num_examples)
 
 
-def _measure_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
-    """Plays the held-out tasks with a new policy, since an engine takes its model over."""
+def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
+    """Plays the held-out tasks, and returns the negated mean reward as the loss.
+
+    Each call loads a new policy, because a generation engine takes over the model that it is given.
+    """
     from p2pdiloco.models.accelerators import avoiding_fp16
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco_daemon.rl.held_out import play_unseen

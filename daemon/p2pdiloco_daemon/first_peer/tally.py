@@ -1,8 +1,8 @@
-"""Sums each member's tokens in the lineages that the bootstrap peer follows.
+"""Counts each member's merged tokens in the lineages that the bootstrap peer follows.
 
-Recent merges may still be undone by a fork or a rollback, so they are counted from the chain and
-never saved. Older ones are *settled* into totals, before the chain forgets them. The owner's
-rollback can undo those too, so some earlier totals are kept as *marks*.
+A fork or a rollback may still undo recent merges, so those are counted from the chain and never
+saved. Older merges are *settled*: they are added to saved totals before the chain forgets them. The
+owner's rollback can undo settled merges too, so some earlier totals are kept as *marks*.
 """
 
 from collections import Counter
@@ -19,32 +19,39 @@ from p2pdiloco.protocol.orders import Target
 from p2pdiloco_daemon.first_peer.directory import FOLDER, read_model, write_model
 
 UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
-"""The most merges that stay unsettled. The rest of a chain covers a crash since the last save."""
+"""The most merges of a fragment that stay unsettled.
+
+A chain keeps more records than this, so merges settled since the last save survive a crash.
+"""
 
 MARKS_MAX = 32
-"""Per fragment. The older they are, the further apart they lie."""
+"""The most marks of one fragment. Older marks are thinned so that they lie further apart."""
 
 
 class _Mark(BaseModel):
-    """The settled tokens of one fragment, at the merge with this `tokens_total`."""
+    """Each member's settled tokens in one fragment, at the merge with this `tokens_total`."""
 
     tokens_total: int = 0
     tokens: Counter[str] = Counter()
 
 
 class _Settled(BaseModel):
+    """The content of `tally.json`."""
+
     versions: dict[int, int] = {}
-    """By fragment, the newest merge in the totals."""
+    """The newest merge that the totals include, by fragment."""
     epochs: dict[int, int] = {}
-    """By fragment. After a rollback the versions are counted again."""
+    """The epoch of that merge, by fragment, since version numbers are reused after a rollback."""
     tokens: Counter[str] = Counter()
     refusals: Counter[str] = Counter()
     marks: dict[int, list[_Mark]] = {}
-    """By fragment, the oldest first. The last is that of the newest settled merge."""
+    """The marks by fragment, oldest first. The last mark is at the newest settled merge."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Merge:
+    """What one unsettled merge has added to the counts."""
+
     digest: str
     tokens_total: int
     tokens: dict[str, int]
@@ -58,7 +65,7 @@ class Tally:
         self._path = directory / FOLDER / "tally.json"
         self._settled = read_model(self._path, _Settled) or _Settled()
         self._recent: dict[int, dict[int, _Merge]] = {}
-        """By fragment and version."""
+        """The unsettled merges, by fragment and version."""
         self._is_saved = True
         self.tokens = self._settled.tokens.copy()
         self.refusals = self._settled.refusals.copy()
@@ -74,29 +81,34 @@ class Tally:
             if chain:
                 self._follow(fragment, chain, known, targets)
                 self._settle(fragment, max(chain.base, chain.version - UNSETTLED_MAX))
-        self.tokens, self.refusals = _largest(self.tokens), _largest(self.refusals)
+        self.tokens = _largest(self.tokens)
+        self.refusals = _largest(self.refusals)
 
     def save(self) -> None:
         """Writes the settled totals if they have changed. Raises StoreError."""
         if not self._is_saved:
             settled = self._settled
-            settled.tokens, settled.refusals = _largest(settled.tokens), _largest(settled.refusals)
+            settled.tokens = _largest(settled.tokens)
+            settled.refusals = _largest(settled.refusals)
             write_model(self._path, settled)
             self._is_saved = True
 
     def _follow(
         self, fragment: int, chain: Chain, known: Collection[str], targets: Sequence[Target]
     ) -> None:
+        """Takes back the merges that have left the chain, and counts those that are new in it."""
         recent = self._recent.setdefault(fragment, {})
         for version, merge in list(recent.items()):
             if version >= chain.base and chain.digest_at(version) != merge.digest:
                 del recent[version]
                 self.tokens.subtract(merge.tokens)
                 self.refusals.subtract(merge.refused)
-        if chain.head and (epoch := chain.head.epoch) > self._settled.epochs.get(fragment, 0):
+        if chain.head and chain.head.epoch > self._settled.epochs.get(fragment, 0):
+            epoch = chain.head.epoch
             first = next(record for record in chain.records if record.epoch == epoch)
             self._unsettle(fragment, first.version - 1, first.tokens_total - first.tokens)
-            self._settled.epochs[fragment], self._is_saved = epoch, False
+            self._settled.epochs[fragment] = epoch
+            self._is_saved = False
         elif (chain.version, chain.digest) in targets:
             self._unsettle(fragment, chain.version, chain.tokens_total)
         settled = self._settled.versions.get(fragment, 0)
@@ -109,6 +121,7 @@ class Tally:
                 self.refusals.update(merge.refused)
 
     def _settle(self, fragment: int, newest: int) -> None:
+        """Moves a fragment's merges up to version `newest` into the saved totals."""
         recent = self._recent[fragment]
         for version in sorted(version for version in recent if version <= newest):
             merge = recent.pop(version)
@@ -121,23 +134,31 @@ class Tally:
             marks.append(_Mark(tokens_total=merge.tokens_total, tokens=tokens))
             while len(marks) > MARKS_MAX:
                 ages = [merge.tokens_total - mark.tokens_total + 1 for mark in marks]
-                del marks[min(range(1, MARKS_MAX), key=lambda i: ages[i - 1] / ages[i + 1])]
+                most_crowded = min(range(1, MARKS_MAX), key=lambda i: ages[i - 1] / ages[i + 1])
+                del marks[most_crowded]
 
     def _unsettle(self, fragment: int, version: int, tokens_total: int) -> None:
-        """Takes the merges after `version` out of the totals. Between two marks, every member
-        keeps the same share of its tokens."""
+        """Subtracts the settled merges after `version` from the totals, after a rollback.
+
+        If that point lies between two marks, each member's tokens are interpolated linearly.
+        """
         if version >= self._settled.versions.get(fragment, 0):
             return
         marks = self._settled.marks.get(fragment, [_Mark()])
         kept = [mark for mark in marks if mark.tokens_total <= tokens_total]
         staying = kept[-1].tokens.copy()
-        for after in marks[len(kept) :][:1]:
-            part, whole = (t - kept[-1].tokens_total for t in (tokens_total, after.tokens_total))
-            staying.update({p: n * part // whole for p, n in (after.tokens - staying).items()})
+        if len(kept) < len(marks):
+            before = kept[-1]
+            after = marks[len(kept)]
+            part = tokens_total - before.tokens_total
+            whole = after.tokens_total - before.tokens_total
+            gained = after.tokens - staying
+            staying.update({peer: tokens * part // whole for peer, tokens in gained.items()})
         for totals in (self.tokens, self._settled.tokens):
             totals.subtract(marks[-1].tokens - staying)
         self._settled.marks[fragment] = [*kept, _Mark(tokens_total=tokens_total, tokens=staying)]
-        self._settled.versions[fragment], self._is_saved = version, False
+        self._settled.versions[fragment] = version
+        self._is_saved = False
 
 
 def _shares(record: Record, known: Collection[str]) -> dict[str, int]:
@@ -148,4 +169,5 @@ def _shares(record: Record, known: Collection[str]) -> dict[str, int]:
 
 
 def _largest(counts: Counter[str]) -> Counter[str]:
+    """Returns the `MEMBERS_MAX` largest counts, without those that are zero or negative."""
     return +Counter(dict(counts.most_common(MEMBERS_MAX)))
