@@ -1,5 +1,5 @@
-"""A relay and meeting point for one run, without a model.
+"""A dedicated relay: a peer that connects the members of one run, and holds no model.
 
-`app.py` waits until a ticket's holder names the run by the exchange in `claims.py`, and then serves
-that run.
+`app.py` waits until the holder of its ticket claims it for a run, through the exchange in
+`claims.py`. It then relays for that run, and serves as a meeting point for its tunnels.
 """

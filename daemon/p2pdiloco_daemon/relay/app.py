@@ -1,7 +1,7 @@
-"""The composition root of a relay: it waits for its run, and then serves it.
+"""Builds and runs a dedicated relay, which waits to be claimed and then serves its run.
 
-Before a claim it relays for nobody. p2pd grants a slot to whoever asks, so afterwards the gate
-disconnects each peer that shows no certificate of the run within seconds.
+Before a claim it relays for nobody. Afterwards p2pd grants a slot to whoever asks, so the gate
+disconnects every peer that has not shown a certificate of the run within seconds.
 """
 
 import asyncio
@@ -45,14 +45,15 @@ logger = logging.getLogger(__name__)
 async def run_relay(
     directory: Path, settings: RelaySettings, say: Say, supervisor_fd: int | None = None
 ) -> None:
-    """Runs until one of `stop_signals`. The caller has locked the directory."""
+    """Runs the relay until a stop signal. The caller must have locked the directory."""
     with stop_signals(supervisor_fd) as stop:
         async with keeping_awake("Relaying for a run"):
             await run_until(stop, _serve(directory, settings, say))
 
 
 async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
-    last_port = NodeDirectory(directory, "", "", ()).listen_port  # it needs no run
+    """Runs one host until the relay is claimed, and then another with the run's gate."""
+    last_port = NodeDirectory(directory, "", "", ()).listen_port  # This needs no run.
     port = settings.port or await asyncio.to_thread(last_port, settings.listen)
     options = HostOptions(
         identity_path=directory / IDENTITY_FILE,
@@ -64,7 +65,8 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
     while (run := await asyncio.to_thread(joined_run, directory)) is None:
         claimed = asyncio.Event()
         await _run_host(options, partial(_wait_for_claim, directory, say, claimed), claimed)
-    ended, gate = asyncio.Event(), await asyncio.to_thread(relay_gate, run)
+    ended = asyncio.Event()
+    gate = await asyncio.to_thread(relay_gate, run)
     options = replace(
         options,
         bootstraps=run.bootstraps,
@@ -79,17 +81,21 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
 
 
 async def _run_host(options: HostOptions, work: Work, ended: asyncio.Event) -> None:
-    is_idle = options.reachability != "public"  # a network with a traffic limit relays for nobody
+    """Runs `work` on a host with these options, until `ended` is set."""
+    # An unclaimed relay must relay for nobody, which a traffic-limited network guarantees.
+    is_idle = options.reachability != "public"
     network = running_network(lambda: options, ended.set, is_traffic_limited=is_idle)
     async with network as running, running.working(work):
         try:
             await ended.wait()
         finally:
-            if count := running.num_dependents():
+            count = running.num_dependents()
+            if count:
                 logger.warning("peers that are cut off until this relay is back: %d", count)
 
 
 async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: Host) -> None:
+    """Prints the relay's ticket, and sets `done` once an owner has claimed the relay."""
     claimed = await answer_claims(host, partial(join_run, directory))
     audience = await wait_for_audience(host, say, direct_only=True)
     transports = (address.removesuffix(f"/p2p/{host.peer_id}") for address in audience.addresses)
@@ -106,8 +112,10 @@ async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: 
 
 
 async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
+    """Serves the run. Claims are still answered, since the bootstrap peer repeats them."""
     await answer_claims(host, partial(join_run, run.directory))
-    host.consult(discovery := Discovery(host, run.run_id))
+    discovery = Discovery(host, run.run_id)
+    host.consult(discovery)
     connected: list[str] = []
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
@@ -119,22 +127,23 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
 
 
 async def _watch_members(host: Host, discovery: Discovery, connected: list[str]) -> None:
-    """Keeps the list of `connected` members current."""
-    said = (0, 0)
+    """Keeps the list of `connected` members current, and logs changes in their number."""
+    logged_counts = (0, 0)
     while True:
         await asyncio.sleep(POLL_S)
-        with suppress(OSError):  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
+        with suppress(OSError):  # The DHT is slow, or p2pd is gone, which `Host.watch` reports.
             found = {member.peer for member in await discovery.members()}
             connected[:] = sorted(found & (await host.connections()).keys())
             if connected:
                 host.greet(random.choice(connected))
-            if (counts := (len(connected), host.num_dependents)) != said:
+            counts = (len(connected), host.num_dependents)
+            if counts != logged_counts:
                 logger.info("peers connected: %d; depending on this relay: %d", *counts)
-                said = counts
+                logged_counts = counts
 
 
 async def _measure_uplink(host: Host, connected: list[str]) -> None:
-    """Tells the uplink in our record, so that members plan for their shares of it."""
+    """Measures the uplink, and publishes it in our DHT record so that members can plan with it."""
 
     async def direct() -> list[str]:
         return connected
@@ -145,12 +154,14 @@ async def _measure_uplink(host: Host, connected: list[str]) -> None:
     def announce(mb_s: float) -> None:
         host.uplink = 1e6 * mb_s
 
-    exchange = Exchange(host.session(), traffic := Traffic(round_trips=host.round_trips))
+    traffic = Traffic(round_trips=host.round_trips)
+    exchange = Exchange(host.session(), traffic)
     await measure_capacity(
         exchange, traffic.uplink, probed, direct, announce, lambda: len(connected)
     )
 
 
 def _reach(audience: Audience) -> list[str]:
+    """Returns the lines that say who can reach this relay, with advice if not everybody can."""
     advice = [] if audience.is_open else [UNREACHABLE]
     return [f"who can reach this relay: {audience.words}", *advice]

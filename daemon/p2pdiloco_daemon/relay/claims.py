@@ -1,4 +1,4 @@
-"""Both ends of the exchange by which a ticket's holder claims a relay."""
+"""Both ends of the exchange in which the holder of a ticket claims a relay for a run."""
 
 import asyncio
 import hmac
@@ -17,21 +17,22 @@ from p2pdiloco_bootstrap.membership.invite import unpack_or_none
 from p2pdiloco_bootstrap.membership.relay_ticket import CLAIM_PROTOCOL, RelayTicket, secret_of
 
 TIMEOUT_S = 10.0
+"""The time limit of one exchange, at either end."""
 RETRY_S = 5.0
-"""p2pd does not dial an address again sooner."""
+"""The wait before a claim is repeated. p2pd would not dial the address again any sooner."""
 CLAIMS_MAX = 16
-"""The most claims read at once. Anybody can send one."""
+"""The most claims that are read at once. The limit is needed because anybody can send one."""
 
 logger = logging.getLogger(__name__)
 
 
 async def claim(host: Host, ticket: RelayTicket, invite: str) -> None:
-    """Hands the invite to the relay, as soon as that answers. Raises UserError if it refuses."""
+    """Hands the invite to the relay, retrying until it answers. Raises UserError if it refuses."""
     request = msgpack.packb([ticket.secret, invite])
     while True:
         try:
             refusal = await host.call(ticket.peer, CLAIM_PROTOCOL, request, TIMEOUT_S)
-        except OSError as error:  # the host tells why it cannot reach a relay
+        except OSError as error:  # The host itself logs why it cannot reach a relay.
             logger.debug("no answer to the claim: %s", error)
             await asyncio.sleep(RETRY_S)
             continue
@@ -42,15 +43,22 @@ async def claim(host: Host, ticket: RelayTicket, invite: str) -> None:
 
 
 async def answer_claims(host: Host, join: Callable[[str], None]) -> asyncio.Event:
-    """Passes the invite of each valid claim to `join`, which blocks and may refuse it. The event is
-    set once a claim has succeeded, and its sender has the answer."""
-    claimed, slots, writing = asyncio.Event(), asyncio.Semaphore(CLAIMS_MAX), asyncio.Lock()
+    """Starts answering claims, and passes the invite of each valid one to `join`.
+
+    `join` blocks, and refuses the claim by raising. The returned event is set once a claim has
+    succeeded and its sender has the answer.
+    """
+    claimed = asyncio.Event()
+    slots = asyncio.Semaphore(CLAIMS_MAX)
+    writing = asyncio.Lock()
+
+    def is_our_secret(secret: bytes) -> bool:
+        return hmac.compare_digest(secret, secret_of(host.identity))
 
     async def refusal_of(request: bytes) -> str:
+        """Carries out a claim. Returns why it is refused, or "" if it has succeeded."""
         match unpack_or_none(request):
-            case [bytes(secret), str(invite)] if hmac.compare_digest(
-                secret, secret_of(host.identity)
-            ):
+            case [bytes(secret), str(invite)] if is_our_secret(secret):
                 try:
                     async with writing:
                         await asyncio.to_thread(join, invite)
@@ -67,7 +75,7 @@ async def answer_claims(host: Host, join: Callable[[str], None]) -> asyncio.Even
                 async with slots, asyncio.timeout(TIMEOUT_S):
                     refusal = await refusal_of(await protobuf.read_delimited(reader))
                     writer.write(protobuf.delimited(refusal.encode()))
-                    await reader.read(1)  # until the sender hangs up
+                    await reader.read(1)  # Wait until the sender hangs up.
         writer.transport.abort()
         if refusal == "":
             claimed.set()

@@ -1,4 +1,4 @@
-"""The relay's files. All calls block.
+"""Reads and writes the files in a relay's directory. All calls block.
 
 DIR/relay.json   the options of its last start
 
@@ -31,9 +31,11 @@ from p2pdiloco_daemon.storage.ownership import RELAY_FILE, is_ours, require_abse
 
 
 class RelaySettings(BaseModel, frozen=True):
+    """The relay's command-line options, which it remembers for its next start."""
+
     listen: str = "0.0.0.0"
     port: int = Field(default=8601, ge=0, lt=1 << 16)
-    """One above a bootstrap peer's, so that a machine can run both."""
+    """The default is one above a bootstrap peer's, so that a machine can run both."""
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
     upnp: bool = True
@@ -41,28 +43,35 @@ class RelaySettings(BaseModel, frozen=True):
 
 
 def lock_relay_directory(directory: Path) -> BinaryIO:
-    """As `lock_directory`, but refuses that of a node or a bootstrap peer, whose key is its own."""
+    """Locks the directory, like `lock_directory`.
+
+    It refuses the directory of a node or a bootstrap peer, because a relay needs a key of its own.
+    """
     if not is_ours(directory):
         require_absent(directory, [RELAY_FILE, f"{RELAY_FILE}.tmp"])
-    elif not (directory / RELAY_FILE).exists() and any(
-        (directory / name).exists() for name in (JOIN_FILE, SPEC_FILE)
-    ):
+    elif not (directory / RELAY_FILE).exists() and _holds_run(directory):
         raise UserError(f"{directory} belongs to a node or a bootstrap peer; choose another --dir")
     return lock_directory(directory)
+
+
+def _holds_run(directory: Path) -> bool:
+    return any((directory / name).exists() for name in (JOIN_FILE, SPEC_FILE))
 
 
 def remembered_settings(directory: Path) -> RelaySettings:
     """Returns the settings of the last start, or the defaults."""
     path = directory / RELAY_FILE
     try:
-        return RelaySettings.model_validate_json(read_small(path) or b"" if path.exists() else "{}")
+        content = (read_small(path) or b"") if path.exists() else b"{}"
+        return RelaySettings.model_validate_json(content)
     except ValidationError as error:
         raise UserError(f"{path} is damaged; start the relay with --port to replace it") from error
 
 
 def remember_settings(directory: Path, settings: RelaySettings) -> None:
-    """Saves them if they have changed, so that a full disk does not prevent a restart."""
-    path, content = directory / RELAY_FILE, settings.model_dump_json().encode()
+    """Saves the settings only if they have changed, so a full disk does not prevent a restart."""
+    path = directory / RELAY_FILE
+    content = settings.model_dump_json().encode()
     if not path.exists() or read_small(path) != content:
         write_whole(path, content, ())
 
@@ -70,7 +79,8 @@ def remember_settings(directory: Path, settings: RelaySettings) -> None:
 def join_run(directory: Path, text: str) -> None:
     """Makes the relay a member of the invite's run. Raises UserError if it serves another."""
     invite = read_invite(text)
-    if (served := joined_run(directory)) is None:
+    served = joined_run(directory)
+    if served is None:
         invite.require_unexpired(time.time())
     elif served.run_id != invite.run_id:
         raise UserError(
@@ -87,5 +97,8 @@ def relay_identity(directory: Path) -> Identity:
 
 
 def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate | None:
-    """Returns None for a run that is open to anybody. Members bring the owner's orders."""
+    """Returns the relay's admission gate, or None for a run that is open to anybody.
+
+    The gate begins with an empty log of orders, and learns them from the members.
+    """
     return open_gate(run, relay_identity(run.directory), invite, empty_log(run.run_id, run.owner))
