@@ -1,5 +1,5 @@
-"""Checks whether this machine can take part in a run.
+"""`p2pdiloco doctor`: checks whether this machine can take part in a run.
 
-`checks.py` runs the checks in the order in which they need each other, and each gives a
-`finding.py`. Only child processes and `visit.py` import torch, which may be broken.
+Start with `checks.py`, which runs the checks in order. Each check produces a `Finding` (see
+`finding.py`). The installed torch may be broken, so only child processes and `visit.py` import it.
 """

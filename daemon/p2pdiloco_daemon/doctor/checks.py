@@ -1,4 +1,4 @@
-"""Runs the doctor's checks, in the order in which they need each other."""
+"""Runs the doctor's checks, in an order that lets later checks use the results of earlier ones."""
 
 import asyncio
 import tempfile
@@ -50,25 +50,27 @@ class JoinChoices:
     is_sharded: bool
     attaches: bool
     worker: str = ""
-    """The backend of the rollout worker, if one is asked for."""
+    """The backend of the rollout worker, or "" if no worker is asked for."""
     tunnel: TunnelUse = "auto"
     upnp: bool = True
 
 
 def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
-    free_bytes = free_host_bytes()  # before a visit loads torch into this process
+    """Runs all checks, and yields each finding as soon as it is known. This blocks."""
+    free_bytes = free_host_bytes()  # Read this before a visit loads torch into this process.
     yield run_finding(target, time.time())
     yield python_finding(Interpreter.this())
-    proof = learner_finding(target.status)
-    torch = TorchReport() if proof else try_torch(choices.torch)
-    yield proof or torch_finding(torch)
+    from_learner = learner_finding(target.status)
+    torch = TorchReport() if from_learner else try_torch(choices.torch)
+    yield from_learner or torch_finding(torch)
     spec = target.spec
     if target.run is None:
         yield from skipped(CHECKS, "it takes an INVITE, or a run that was joined")
     else:
         why_untried = _why_tunnel_is_untried(target.run.relays, choices)
         urls = () if why_untried else tuple(filter(is_url, allowed_relays(target.run.relays)))
-        report = _visit(target, choices.listen, bool(proof or torch.version), urls)
+        has_torch = bool(from_learner or torch.version)
+        report = _visit(target, choices.listen, has_torch, urls)
         spec = spec or report.spec
         yield from network_findings(target, report)
         yield from tunnel_findings(target, report, why_untried)
@@ -81,15 +83,20 @@ def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
         free_device_bytes=torch.free_device_bytes,
         is_held=target.is_running and not target.is_paused,
     )
-    devices = () if choices.attaches else torch.devices or ("cpu",)
-    ranks = devices, choices.preferences, choices.is_sharded
-    needs = estimate_memory(spec, *ranks, choices.worker) if spec else None
+    devices = () if choices.attaches else (torch.devices or ("cpu",))
+    needs = None
+    if spec:
+        needs = estimate_memory(
+            spec, devices, choices.preferences, choices.is_sharded, choices.worker
+        )
     yield memory_finding(memory, needs)
     yield _disk(target.directory, spec)
 
 
 def _why_tunnel_is_untried(relays: tuple[str, ...], choices: JoinChoices) -> str | None:
-    if reason := why_no_tunnel(relays, choices.tunnel, choices.listen[0], choices.upnp):
+    """Returns why the visit cannot test the tunnel, or None if it can."""
+    reason = why_no_tunnel(relays, choices.tunnel, choices.listen[0], choices.upnp)
+    if reason:
         return reason
     if not any(map(is_url, allowed_relays(relays))):
         return "the run's own meeting points serve members only; ask again while the node runs"
@@ -99,6 +106,10 @@ def _why_tunnel_is_untried(relays: tuple[str, ...], choices: JoinChoices) -> str
 def _visit(
     target: Target, listen: tuple[str, int], has_torch: bool, relay_urls: tuple[str, ...] = ()
 ) -> VisitReport:
+    """Dials the run's peers, and visits one if any can be reached.
+
+    A broken installation is reported as the `obstacle` of the result, instead of being raised.
+    """
     assert target.run
     attempts = dial_all(target.run.bootstraps)
     if not relay_urls and all(attempt.failure for attempt in attempts):
@@ -112,7 +123,8 @@ def _visit(
             visitor = replace(_visitor(target, listen, Path(scratch)), relay_urls=relay_urls)
             return asyncio.run(visit(visitor, attempts, Path(scratch)))
     except* Exception as group:
-        if failure := import_failure(group):
+        failure = import_failure(group)
+        if failure:
             reason, _, advice = str(failure).rpartition("; ")
         elif group.split((UserError, OSError, ImportError))[1]:
             raise
@@ -122,23 +134,26 @@ def _visit(
 
 
 def _visitor(target: Target, listen: tuple[str, int], scratch: Path) -> Visitor:
-    """Chooses the identity of the visit: a stopped node's own key, which the owner may have
-    revoked, or else a new one. A running node's key would draw its requests away."""
-    run, invite = target.run, target.invite
+    """Chooses the key, certificate and listening address for the visit.
+
+    A stopped node's own key is used, so that the visit shows whether the owner has revoked it.
+    Otherwise the key is new, because a running node's key would divert that node's requests.
+    """
+    run = target.run
+    invite = target.invite
     assert run
-    is_node = target.has_joined and not target.is_running and run.identity_path.exists()
-    key = run.identity_path if is_node else scratch / "visitor.key"
-    peer, certificate = (
-        Identity.load_or_create(key).peer_id,
-        target.certificate if is_node else b"",
-    )
+    uses_node_key = target.has_joined and not target.is_running and run.identity_path.exists()
+    key = run.identity_path if uses_node_key else scratch / "visitor.key"
+    peer = Identity.load_or_create(key).peer_id
+    certificate = target.certificate if uses_node_key else b""
     if invite and (invite.expires_at > time.time() or not target.has_joined):
         made = invite.certificate_for(peer)
         certificate = made.pack() if made else b""
     host, port = listen
     if target.is_running:
-        host, port = "127.0.0.1", 0
-    elif is_node and not port:
+        host = "127.0.0.1"
+        port = 0
+    elif uses_node_key and not port:
         port = run.last_free_port(host)
     return Visitor(
         run=run,

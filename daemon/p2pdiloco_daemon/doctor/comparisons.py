@@ -1,4 +1,4 @@
-"""Compares what a device computes with what the CPU does, and measures its speed."""
+"""Compares a device's results with the CPU's, and measures its speed, for `doctor --device`."""
 
 import gc
 import threading
@@ -29,7 +29,8 @@ from p2pdiloco_daemon.doctor.sample_runs import SampleRun
 from p2pdiloco_daemon.system.processes.allocator import trim_heap
 
 NUM_STEPS = 2
-"""The second step has the optimizer's state, and a gradient for both halves of an adapter."""
+"""Two steps are needed, since only the second has optimizer state and a gradient for both of an
+adapter's matrices."""
 
 LIMITS = {
     "loss": 0.05,
@@ -39,44 +40,60 @@ LIMITS = {
     "other episodes": 0,
     "refused replays": 0,
 }
-"""Losses differ in nats. An update's error is relative to its length, in the worst fragment.
-It is large in 16 bits: AdamW's first steps follow the gradient's signs, which rounding may turn."""
+"""The largest acceptable difference from the CPU, for each quantity that is compared.
+
+Losses differ in nats. The error of an update is relative to the update's norm, in the worst
+fragment. It is large in 16 bits, because AdamW's first steps follow the signs of the gradient,
+which rounding can flip.
+"""
 RESNET_HALF_LIMITS = {"update": 0.7}
-"""Rounding also turns ReLUs on and off, which makes 0.36 in bf16. No update at all would be 1."""
+"""A ResNet in 16 bits gets a higher limit, because rounding also switches ReLUs on and off.
+
+That gives an error of 0.36 in bf16. No update at all would give 1.
+"""
 
 Deviations = dict[str, float]
 """Differences from the CPU, by the names of `LIMITS`."""
 
 BATCH_FACTORS = (1, 4, 16)
+"""The batch sizes at which the speed is measured, as multiples of the spec's."""
 SHORT_STEP_S = 1.0
-"""After a step that is shorter, a larger batch is tried."""
+"""The next larger batch is tried only if a step took no longer than this."""
 SAMPLE_PERIOD_S = 0.02
+"""How often the process's memory is read, to find its peak on the CPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Speed:
+    """The speed and memory use that were measured at one batch size."""
+
     batch_size: int
     fit: Fit
     tokens_per_s: float
-    """Of the answers, which are what a run counts."""
+    """The answer tokens per second, since those are the tokens that a run counts."""
     peak_bytes: int
-    """Of model and steps, as the plan is: without what the process had before."""
+    """The peak memory of the model and its steps. Like the plan, it excludes earlier use."""
     planned_bytes: int
     remarks: frozenset[str]
-    """What has made the steps slower than usual."""
+    """The trainer's notes on anything that made the steps slower than usual."""
 
 
 def compare_training(run: SampleRun, device: str, precision: Precision) -> Deviations:
-    """Takes the same steps on both. Then the device gets the CPU's weights, as by a merge, and both
-    are evaluated. The CPU computes in float32, on the same base."""
+    """Takes the same steps on the device and on the CPU, and returns the differences.
+
+    The device then receives the CPU's weights, as in a merge, and both models are evaluated. The
+    CPU computes in float32, on the same base weights.
+    """
     episodes = rewarded_episodes(run) if run.spec.rl else []
     reference = run.trainer("cpu", "4bit" if precision == "4bit" else "float32")
     trainer = run.trainer(device, precision)
     losses = take_steps(trainer, episodes) - take_steps(reference, episodes)
     wanted = weights_of(reference)
     errors = [
-        np.linalg.norm(own - right) / np.linalg.norm(right - first)
-        for first, own, right in zip(run.first_weights(), weights_of(trainer), wanted, strict=True)
+        np.linalg.norm(actual - expected) / np.linalg.norm(expected - first)
+        for first, actual, expected in zip(
+            run.first_weights(), weights_of(trainer), wanted, strict=True
+        )
     ]
     found = {
         "loss": float(np.abs(losses).max()),
@@ -84,15 +101,20 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
         "merge": _merge_error(trainer, wanted),
     }
     task = run.task()
-    if (score := task.score(trainer.model)) and (right := task.score(reference.model)):
-        found["evaluation"] = abs(score.nats_per_token - right.nats_per_token)
+    score = task.score(trainer.model)
+    reference_score = task.score(reference.model) if score else None
+    if score and reference_score:
+        found["evaluation"] = abs(score.nats_per_token - reference_score.nats_per_token)
     return found
 
 
 def compare_rollouts(run: SampleRun, device: str, precision: Precision) -> Deviations:
-    """Rolls out a step on both, and lets each verify the other's episodes. In float32 they must be
-    the same."""
-    rules, engines = _rules(run), [_engine(run, device, precision), _engine(run, "cpu")]
+    """Generates a step's episodes on the device and on the CPU, and has each verify the other's.
+
+    In float32, both must also generate the same episodes.
+    """
+    rules = _rules(run)
+    engines = [_engine(run, device, precision), _engine(run, "cpu")]
     own, wanted = (play_step(engine, rules) for engine in engines)
     refusals = [
         replay(episode, rules, {0: engine.model}, engine.referee.margin)
@@ -108,16 +130,18 @@ def compare_rollouts(run: SampleRun, device: str, precision: Precision) -> Devia
 
 def measure_speed(run: SampleRun, device: str) -> list[Speed]:
     """Times a step with the spec's batch, and on a fast device with larger ones too."""
-    before, found = _resident_bytes(), []
+    before = _resident_bytes()
+    found = []
     trainer = run.trainer(device)
     assert isinstance(trainer, InnerLoop)
     with _watching_memory(device, before) as peak_bytes:
         for factor in BATCH_FACTORS:
             trainer.steer(1.0, factor * run.spec.inner.batch_steps)
-            trainer.step()  # loads kernels and allocates
+            trainer.step()  # The first step loads kernels and allocates, so it is not timed.
             started = time.perf_counter()
             num_tokens = trainer.step().tokens
-            step_s, fit = time.perf_counter() - started, trainer.fit
+            step_s = time.perf_counter() - started
+            fit = trainer.fit
             size = factor * run.spec.inner.batch_size
             fit = fit.at_most(size)
             planned = learner_bytes(run.spec, fit, traits_of(device))
@@ -129,13 +153,13 @@ def measure_speed(run: SampleRun, device: str) -> list[Speed]:
 
 
 def rewarded_episodes(run: SampleRun) -> list[Episode]:
-    """Returns the CPU's rollouts, with rewards that differ: a random model would earn none."""
+    """Returns the CPU's episodes with made-up rewards, since a random model would earn none."""
     episodes = play_step(_engine(run, "cpu"), _rules(run))
     return [replace(each, reward=float(each.trajectory % 2)) for each in episodes]
 
 
 def take_steps(trainer: LocalModel, episodes: Sequence[Episode] = ()) -> Vector:
-    """Returns the losses."""
+    """Takes `NUM_STEPS` steps, on the `episodes` in RL, and returns their losses."""
     if isinstance(trainer, RlLoop):
         trainer.shares.set_version(0)
         trainer.shares.add(0, episodes)
@@ -150,7 +174,7 @@ def weights_of(trainer: LocalModel) -> list[Vector]:
 
 
 def _merge_error(trainer: LocalModel, wanted: Sequence[Vector]) -> float:
-    """Writes the fragments in both ways in which a merge arrives, and reads them back."""
+    """Writes the fragments in both ways that a merge does, and returns the largest error."""
     for p, values in enumerate(wanted):
         trainer.overwrite_fragment(p, 4 * values)
         trainer.rebase_fragment(p, -values, 0.5, steps=0, tokens=0)
@@ -163,22 +187,28 @@ def _rules(run: SampleRun) -> RolloutConfig:
 
 def _engine(run: SampleRun, device: str, precision: Precision = "float32") -> Engine:
     activate(device, is_exact=True)
-    model, is_exact = run.task().policy(precision, device), run.spec.rolls_out_exactly
+    model = run.task().policy(precision, device)
+    is_exact = run.spec.rolls_out_exactly
     set_weights(model, run.spec, run.first_weights())
     return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter(), is_exact=is_exact)
 
 
 @contextmanager
 def _watching_memory(device: str, resident_before: int) -> Iterator[Callable[[], int]]:
-    """Yields a function for the peak since the block began. Apple's allocator keeps no peak, but it
-    keeps what it has taken. The CPU's is sampled, since the system's own cannot be reset."""
+    """Yields a function that returns the peak memory use since the block began.
+
+    Apple's allocator records no peak, but holds on to what it has taken, so its current total
+    serves. On the CPU a thread samples the memory, because the system's own peak cannot be reset.
+    """
     module = torch.get_device_module(device)
     getattr(module, "reset_peak_memory_stats", lambda: None)()
     for name in ("max_memory_allocated", "driver_allocated_memory"):
         if hasattr(module, name):
             yield getattr(module, name)
             return
-    peak, process, done = _resident_bytes(), psutil.Process(), threading.Event()
+    peak = _resident_bytes()
+    process = psutil.Process()
+    done = threading.Event()
 
     def watch() -> None:
         nonlocal peak

@@ -1,4 +1,4 @@
-"""The report of `doctor --connection-report`, which names nobody and may be posted in public."""
+"""Formats the report of `doctor --connection-report`, which is anonymous enough to post."""
 
 import platform
 import re
@@ -35,5 +35,6 @@ def connection_report(findings: Sequence[Finding]) -> str:
 
 
 def _public_names_only(relays: re.Match[str]) -> str:
+    """Keeps a matched list of relays if all are public, and otherwise hides it."""
     is_public = set(relays[0].split(", ")) <= _PUBLIC_SERVERS
     return relays[0] if is_public else "a private relay"

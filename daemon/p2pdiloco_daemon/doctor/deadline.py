@@ -1,4 +1,4 @@
-"""Bounds a blocking call without a timeout of its own, such as a DNS lookup."""
+"""Puts a time limit on a blocking call that has none of its own, such as a DNS lookup."""
 
 import threading
 from collections.abc import Callable
@@ -8,17 +8,20 @@ from typing import TypeVar
 T = TypeVar("T")
 
 DISK_S = 30.0
-"""A sleeping disk spins up in ten seconds."""
+"""The time limit for disk access. A sleeping disk spins up in ten seconds."""
 
 
 def within(timeout_s: float, call: Callable[[], T]) -> T:
-    """Raises TimeoutError. Unlike an executor's, the thread does not delay the exit."""
+    """Returns the result of `call`, or raises TimeoutError after `timeout_s`.
+
+    The call runs in a daemon thread which, unlike an executor's, does not delay the exit.
+    """
     result: Future[T] = Future()
 
     def run() -> None:
         try:
             result.set_result(call())
-        except BaseException as error:  # the caller gets it
+        except BaseException as error:  # It is raised again in the caller.
             result.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()

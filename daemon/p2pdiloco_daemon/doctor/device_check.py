@@ -1,4 +1,4 @@
-"""Tries every task on a device, in children that may crash or hang."""
+"""`doctor --device`: tests every task on a device, in child processes that may crash or hang."""
 
 import asyncio
 import time
@@ -24,27 +24,34 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 
 PARTS = ("text", "chat", "experts", "vit", "resnet", "rl", "rollout", "4bit", "speed")
-"""The slowest is last, so that the others have their time."""
+"""The tests, in order. The slowest comes last, so that it cannot use up the others' time."""
 
 TOTAL_S = 120.0
-"""It counts from the check of torch, whose first import alone can take longer."""
+"""The time limit for all parts. It starts after the check of torch, whose first import alone can
+take longer."""
 PART_S = 75.0
-"""One part that hangs leaves time for the others. `speed` takes about half of this on a CPU."""
+"""The time limit for one part, so that a hung part leaves time for the others.
+
+`speed` takes about half of this on a CPU.
+"""
 
 SCRATCH_BYTES = 300_000_000
-"""Most of it is the checkpoint of `speed`."""
+"""The temporary disk space that the tests need, mostly for the checkpoint of `speed`."""
 _SCRATCH_PREFIX = "p2pdiloco-doctor-"
 
 TRACEBACK_LINES = 30
+"""The finding of a crashed part shows this many lines from the end of its stderr."""
 
 NO_GPU = Finding("GPU", Level.SKIPPED, "no GPU was tested: the parts below run on the CPU")
 
 
 class DeviceRequest(BaseModel, frozen=True):
+    """The parts that a child process is to test."""
+
     device: str
     parts: tuple[str, ...]
     scratch: Path
-    """The caller removes it, since the child may be killed."""
+    """A temporary folder. The caller removes it, since the child may be killed."""
 
 
 TRY_DEVICE = ChildFunction(
@@ -69,15 +76,19 @@ def advice_for(device: str) -> str:
 
 
 def try_device(device: str, tell: Callable[[Finding], None], parts: Sequence[str] = PARTS) -> None:
-    """Tells one finding for each part, in order. After a failure, a new child takes the rest."""
-    left, deadline = list(parts), time.monotonic() + TOTAL_S
+    """Calls `tell` with one finding for each part. After a failure, a new child does the rest."""
+    left = list(parts)
+    deadline = time.monotonic() + TOTAL_S
 
     async def take(finding: Finding) -> None:
         left.remove(finding.check)
         tell(finding)
 
     with _scratch() as scratch:
-        while left and (left_s := deadline - time.monotonic()) > 0:
+        while left:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                break
             request = DeviceRequest(device=device, parts=tuple(left), scratch=scratch)
             timeouts = Timeouts(total_s=left_s, first_progress_s=PART_S, next_progress_s=PART_S)
             try:
@@ -92,12 +103,14 @@ def try_device(device: str, tell: Callable[[Finding], None], parts: Sequence[str
 
 @contextmanager
 def _scratch() -> Iterator[Path]:
-    """A temporary folder with room for the trial, in place of any that a killed one has left."""
+    """Yields a temporary folder with enough room, after removing any that a killed doctor left."""
     advice = "make room, or name another folder in TMPDIR"
     with ExitStack() as stack:
         try:
-            remove_killed_scratch(parent := Path(gettempdir()), _SCRATCH_PREFIX)
-            if (free := free_disk_bytes(parent)) < SCRATCH_BYTES:
+            parent = Path(gettempdir())
+            remove_killed_scratch(parent, _SCRATCH_PREFIX)
+            free = free_disk_bytes(parent)
+            if free < SCRATCH_BYTES:
                 needs = f"the trial needs {decimal(SCRATCH_BYTES)} in {parent}"
                 raise UserError(f"{needs}, where {decimal(free)} are free; {advice}")
             scratch = stack.enter_context(locked_scratch(parent, _SCRATCH_PREFIX))

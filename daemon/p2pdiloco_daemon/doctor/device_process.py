@@ -1,6 +1,6 @@
-"""The child that tries the parts of `doctor --device`.
+"""The child process that tests the parts of `doctor --device`.
 
-It catches no error: after one, a GPU's context is often unusable, so a new child continues.
+It catches no errors. A GPU's context is often unusable after one, so a new child continues.
 """
 
 import time
@@ -29,7 +29,7 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 
 WORKSPACE_BYTES = 100_000_000
-"""Allowed beyond a plan and its reserve, for the buffers of the kernels' libraries."""
+"""The memory allowed beyond the plan and its reserve, for the buffers of kernel libraries."""
 
 RUNS = {
     "text": sample_runs.text,
@@ -42,10 +42,11 @@ RUNS = {
     "rollout": sample_runs.rl,
     "4bit": sample_runs.chat,
 }
+"""The sample run that each part uses."""
 
 
 def try_part(part: str, device: str, folder: Path) -> Finding:
-    """Builds the part's run in an empty folder, and tries it."""
+    """Builds the part's sample run in an empty folder, and tests it on the device."""
     if part == "4bit" and find_spec("bitsandbytes") is None:
         advice = f"on Linux, or macOS 14 or later: {install_command('bitsandbytes')}"
         return Finding(part, Level.WARNING, "bitsandbytes is not installed", advice)
@@ -58,7 +59,7 @@ def try_part(part: str, device: str, folder: Path) -> Finding:
 
 
 def _precision(part: str, device: str) -> Precision:
-    """Returns a node's choice for a model of real size."""
+    """Returns the precision that a node would choose for a model of real size."""
     if part == "4bit":
         return "4bit"
     return fastest_precision(BF16_MIN_PARAMETERS, device, time.process_time)
@@ -68,7 +69,9 @@ def _finding(part: str, device: str, precision: Precision, found: Deviations) ->
     limits = LIMITS | (RESNET_HALF_LIMITS if part == "resnet" and precision in HALVES else {})
     figures = ", ".join(f"{name} {_with_unit(name, value)}" for name, value in found.items())
     text = f"{precision}, differences from float32 on the CPU: {figures}"
-    if beyond := [name for name, value in found.items() if not value <= limits[name]]:
+    # The test is negated so that NaN is beyond every limit.
+    beyond = [name for name, value in found.items() if not value <= limits[name]]
+    if beyond:
         details = tuple(
             f"{name} may be at most {_with_unit(name, limits[name])}" for name in beyond
         )
@@ -94,9 +97,10 @@ def _speed_finding(device: str, speeds: list[Speed]) -> Finding:
     if not all(each.tokens_per_s for each in speeds):
         text = f"{text}: a gradient is not finite"
         return Finding("speed", Level.PROBLEM, text, advice_for(device), details)
-    if any(
+    exceeds_plan = any(
         USABLE_SHARE * (each.peak_bytes - WORKSPACE_BYTES) > each.planned_bytes for each in speeds
-    ):
+    )
+    if exceeds_plan:
         text = f"{text}: it takes more memory than planned"
         advice = "attach the report to a bug; if a node runs out, it takes smaller micro-batches"
         return Finding("speed", Level.WARNING, text, advice, details)

@@ -1,4 +1,4 @@
-"""The report of `doctor --device`, which names nobody and may be posted in public."""
+"""Formats the report of `doctor --device`, which is anonymous enough to post in public."""
 
 import getpass
 import ipaddress
@@ -19,7 +19,7 @@ TITLE = "p2pdiloco doctor --device"
 
 _PACKAGES = ("p2pdiloco", "transformers", "peft", "bitsandbytes", "triton")
 _PATH = re.compile(r"""(?<=["'])~?/[^"'\n]*(?=["'])|(?<![\w>.])~?/(?:[^/"':,\n]*/)*[^\s/"':,)]*""")
-"""A quoted path, or one whose folders may have spaces. It rather takes too much."""
+"""Matches a quoted path, or a path whose folders may have spaces. It errs on matching too much."""
 _SOURCE = re.compile(r"\.(py|so|dylib|cpp|cu|cuh|h|mm)[.\d]*$")
 _IDENTIFIERS = re.compile(
     r"[\w.+-]+@[\w-]+(\.[\w-]+)+"  # a mail address
@@ -46,12 +46,15 @@ def report_text(findings: Sequence[Finding]) -> str:
 
 
 def anonymous(text: str) -> str:
-    """Removes folders, addresses, and the names of user and host. Of a source file's path, the part
-    within its package stays."""
+    """Removes folders, addresses, and the names of the user and the host from `text`.
+
+    The path of a source file keeps the part that lies within its package.
+    """
     text = _MAYBE_ADDRESS.sub(_without_address, _IDENTIFIERS.sub("<address>", text))
     own = dict.fromkeys([os.path.expanduser("~"), os.getcwd(), tempfile.gettempdir()], "/folder")
     folders = own | {each: "<python>" for each in sys.path if os.path.isabs(each)}
-    for folder in sorted(folders.keys() - {os.sep}, key=len, reverse=True):  # they may have spaces
+    # Known folders are replaced literally, since they may contain spaces.
+    for folder in sorted(folders.keys() - {os.sep}, key=len, reverse=True):
         text = re.sub(rf"(?<![\w>.]){re.escape(folder)}(?![\w.-])", folders[folder], text)
     text = _PATH.sub(_without_folders, text)
     for name in sorted(_names(), key=len, reverse=True):
@@ -72,6 +75,7 @@ def _without_folders(match: re.Match[str]) -> str:
 
 
 def _names() -> set[str]:
+    """Returns the names by which this machine and its user could be recognized."""
     host = socket.gethostname()
     names = {host, host.partition(".")[0], os.path.basename(os.path.expanduser("~"))}
     with suppress(KeyError, OSError):  # the user has no name

@@ -12,15 +12,17 @@ from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.doctor.deadline import within
 
 TIMEOUT_S = 8.0
-"""For a lookup, and for a connection. A node waits as long."""
+"""The time limit for a name lookup, and for a connection. A node waits just as long."""
 IPS_MAX = 4
-"""Of one name; each may take the timeout."""
+"""The most IP addresses of one name that are tried, since each may take the whole timeout."""
 
 _ADDRESS = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]+)/tcp/([0-9]{1,5})(?:/.*)?/p2p/(\w+)")
 _FAMILIES = {"4": socket.AF_INET, "6": socket.AF_INET6}
 
 
 class Stage(StrEnum):
+    """The stages of reaching a peer, in order."""
+
     ADDRESS = "address"
     LOOKUP = "name lookup"
     CONNECTION = "connection"
@@ -29,12 +31,13 @@ class Stage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """The last stage that was tried for an address, and its failure, if any."""
+    """The last stage that was tried for an address, and why it failed, if it did."""
 
     address: str
     stage: Stage
     failure: str | None = None
     is_refused: bool = False
+    """Whether the machine answered, but nothing listens on that port."""
 
     @property
     def peer(self) -> str:
@@ -49,20 +52,28 @@ class Attempt:
         return self.transport == "/tunnel"
 
     def words(self) -> str:
-        stages = list(Stage)[1 if self.address.startswith("/dns") else 2 :]
+        """Describes the address, and the result of each stage that was tried."""
+        stages = [Stage.CONNECTION, Stage.HANDSHAKE]
+        if self.address.startswith("/dns"):
+            stages.insert(0, Stage.LOOKUP)
         passed = stages[: stages.index(self.stage)] if self.stage in stages else []
-        last = f"{self.stage} failed: {self.failure}" if self.failure else f"{self.stage} ok"
-        return f"{self.transport[:120]}: {', '.join([*(f'{each} ok' for each in passed), last])}"
+        results = [f"{each} ok" for each in passed]
+        results.append(
+            f"{self.stage} failed: {self.failure}" if self.failure else f"{self.stage} ok"
+        )
+        return f"{self.transport[:120]}: {', '.join(results)}"
 
 
 def dial_all(addresses: Sequence[str]) -> tuple[Attempt, ...]:
+    """Tries a TCP connection to all addresses at once. This blocks."""
     with ThreadPoolExecutor(BOOTSTRAPS_MAX) as threads:
         return tuple(threads.map(_dial, addresses[:BOOTSTRAPS_MAX]))
 
 
 def _dial(address: str) -> Attempt:
-    """Tries one address; of a relayed one, the relay's."""
-    if not (parts := _ADDRESS.fullmatch(address)) or int(parts[3]) >= 1 << 16:
+    """Tries one address. For a relayed address, it tries only the relay."""
+    parts = _ADDRESS.fullmatch(address)
+    if not parts or int(parts[3]) >= 1 << 16:
         return Attempt(address, Stage.ADDRESS, "it is no TCP address of a peer")
     family = _FAMILIES.get(parts[1][-1], socket.AF_UNSPEC)
     look_up = partial(socket.getaddrinfo, parts[2], int(parts[3]), family, socket.SOCK_STREAM)
@@ -70,7 +81,7 @@ def _dial(address: str) -> Attempt:
         found = within(TIMEOUT_S, look_up)
     except (OSError, ValueError) as error:
         return Attempt(address, Stage.LOOKUP, _reason(error))
-    first: OSError | None = None
+    first_error: OSError | None = None
     for family, kind, _, _, target in found[:IPS_MAX]:
         try:
             with socket.socket(family, kind) as connection:
@@ -78,9 +89,11 @@ def _dial(address: str) -> Attempt:
                 connection.connect(target)
             return Attempt(address, Stage.CONNECTION)
         except OSError as error:
-            first = first or error
-    failure = _reason(first) if first else None
-    return Attempt(address, Stage.CONNECTION, failure, isinstance(first, ConnectionRefusedError))
+            first_error = first_error or error
+    failure = _reason(first_error) if first_error else None
+    return Attempt(
+        address, Stage.CONNECTION, failure, isinstance(first_error, ConnectionRefusedError)
+    )
 
 
 def _reason(error: Exception) -> str:

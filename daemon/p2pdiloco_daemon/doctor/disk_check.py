@@ -1,4 +1,4 @@
-"""Checks the free space of a node's directory, and tries its file system."""
+"""Checks the free space in a node's directory, and the features of its file system."""
 
 import fcntl
 import os
@@ -18,26 +18,34 @@ from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, is_ours, require_
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 
 LOW_BYTES = 200_000_000
-"""With less, even the checkpoints of a small run may not fit."""
+"""With less free space than this, even the checkpoints of a small run may not fit."""
 
-SOCKETS, LOCKS, MODES = "unix sockets", "locks", "private files"
-SYMBOLIC_LINKS, HARD_LINKS, NAMES = "symbolic links", "hard links", "names with : or ?"
+SOCKETS = "unix sockets"
+LOCKS = "locks"
+MODES = "private files"
+SYMBOLIC_LINKS = "symbolic links"
+HARD_LINKS = "hard links"
+NAMES = "names with : or ?"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disk:
+    """What was found out about a node's directory."""
+
     directory: Path
     free_bytes: int = 0
     obstacle: str | None = None
     """Why no node can use the directory."""
     lacks: tuple[str, ...] = ()
+    """The features that the file system does not support, such as `LOCKS`."""
     holds_model: bool = False
-    """Whether a node has taken its share already."""
+    """Whether a node already stores its model there, and so needs no further space."""
 
 
 def examine_disk(directory: Path) -> Disk:
-    """Leaves nothing behind, and does not create the directory. This blocks."""
-    directory, free_bytes = directory.absolute(), 0
+    """Examines the directory without creating it or leaving anything behind. This blocks."""
+    directory = directory.absolute()
+    free_bytes = 0
     try:
         existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
         free_bytes = free_disk_bytes(existing)
@@ -55,11 +63,12 @@ def examine_disk(directory: Path) -> Disk:
 
 
 def _lacks(folder: Path) -> tuple[str, ...]:
+    """Tests each file system feature in an empty folder, and returns those that fail."""
     path = folder / "file"
     with path.open("wb", buffering=0) as file:
         file.write(b"x")
         os.fsync(file.fileno())
-        trials: dict[str, Callable[[], object]] = {
+        tests: dict[str, Callable[[], object]] = {
             LOCKS: lambda: fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB),
             MODES: lambda: _is_made_private(path),
             SOCKETS: lambda: _takes_socket(folder),
@@ -67,12 +76,13 @@ def _lacks(folder: Path) -> tuple[str, ...]:
             HARD_LINKS: lambda: (folder / "hard").hardlink_to(path),
             NAMES: lambda: (folder / "a:b?").touch(),
         }
-        return tuple(name for name, trial in trials.items() if not _succeeds(trial))
+        return tuple(name for name, test in tests.items() if not _succeeds(test))
 
 
-def _succeeds(trial: Callable[[], object]) -> bool:
+def _succeeds(test: Callable[[], object]) -> bool:
+    """Whether the test neither raises OSError nor returns False."""
     with suppress(OSError):
-        return trial() is not False
+        return test() is not False
     return False
 
 
@@ -82,7 +92,7 @@ def _is_made_private(path: Path) -> bool:
 
 
 def _takes_socket(folder: Path) -> bool:
-    """Binds one by a relative path, because a long one is no fault of the file system."""
+    """Binds a socket by a relative path, since a long path is not the file system's fault."""
     with chdir(folder):
         return holds_sockets(Path())
 
@@ -93,8 +103,10 @@ def disk_finding(disk: Disk, needed_bytes: int | None) -> Finding:
         return Finding("disk", Level.PROBLEM, disk.obstacle, f"mend that, or {elsewhere}")
     text = f"{decimal(disk.free_bytes)} free in {disk.directory}"
     needed_bytes = None if disk.holds_model else needed_bytes
-    text += f"; this run needs about {decimal(needed_bytes)}" if needed_bytes else ""
-    text += f"; the file system has no {', '.join(disk.lacks)}" if disk.lacks else ""
+    if needed_bytes:
+        text += f"; this run needs about {decimal(needed_bytes)}"
+    if disk.lacks:
+        text += f"; the file system has no {', '.join(disk.lacks)}"
     if LOCKS in disk.lacks:
         return Finding("disk", Level.PROBLEM, text, f"{elsewhere}, on a local disk")
     if disk.free_bytes < (needed_bytes or LOW_BYTES):

@@ -1,4 +1,4 @@
-"""One line of the doctor's report, for people and as JSON."""
+"""The result of one of the doctor's checks, formatted for people and as JSON."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -10,14 +10,16 @@ from p2pdiloco.display import printable
 class Level(StrEnum):
     OK = "ok"
     SKIPPED = "skipped"
-    """The text says why the check could not be made."""
+    """The check could not be made, and the finding's text says why."""
     WARNING = "warning"
     PROBLEM = "problem"
-    """It keeps this machine from taking part."""
+    """The cause keeps this machine from taking part."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
+    """The result of one check. A warning or a problem must come with advice."""
+
     check: str
     level: Level
     text: str
@@ -28,7 +30,7 @@ class Finding:
         assert self.advice or self.level in (Level.OK, Level.SKIPPED), "say what to do"
 
     def lines(self) -> list[str]:
-        """Paths and peers' words cannot send control characters to the terminal."""
+        """Formats the finding, replacing any control characters that came from paths or peers."""
         level = self.level.upper() if self.level is Level.PROBLEM else self.level
         head = f"{level:<8} {self.check:<11} "
         below = (*self.details, *([f"-> {self.advice}"] if self.advice else []))
@@ -41,11 +43,14 @@ def is_fine(findings: Sequence[Finding]) -> bool:
 
 
 def conclusion(findings: Sequence[Finding]) -> str:
-    if problems := [each.check for each in findings if each.level is Level.PROBLEM]:
+    """Returns the last line of the report."""
+    problems = [each.check for each in findings if each.level is Level.PROBLEM]
+    if problems:
         return f"To mend: {', '.join(problems)}."
     skipped = [each.check for each in findings if each.level is Level.SKIPPED]
     return "No problem found." + (f" Not checked: {', '.join(skipped)}." if skipped else "")
 
 
 def document(findings: Sequence[Finding]) -> dict[str, object]:
+    """Returns the report as a JSON object."""
     return {"ok": is_fine(findings), "findings": [asdict(finding) for finding in findings]}

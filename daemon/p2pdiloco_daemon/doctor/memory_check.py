@@ -14,23 +14,26 @@ from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.memory import system_makes_room
 
 LEAST_BYTES = DAEMON_FIXED_BYTES + LEARNER_FIXED_BYTES
-"""The memory of a node with the smallest model."""
+"""The memory that a node needs with the smallest model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Memory:
+    """This machine's memory, as the doctor has found it."""
+
     free_bytes: int
     total_bytes: int
     is_container: bool = False
     cap_bytes: int | None = None
     """The value of `p2pdiloco limit --memory`."""
     free_device_bytes: int | None = None
-    """None unless the learner has a GPU with memory of its own."""
+    """The free memory of the learner's GPU, or None unless the GPU has memory of its own."""
     is_held: bool = False
-    """Whether a running node has taken its share already."""
+    """Whether a running node already holds the memory that it needs."""
 
 
 def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
+    """Compares the free memory with `needs`, or without them with the smallest run's needs."""
     whose = "the container's " if memory.is_container else ""
     text = f"{decimal(memory.free_bytes)} free of {whose}{decimal(memory.total_bytes)}"
     if memory.free_device_bytes is not None:
@@ -42,11 +45,9 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
             return Finding("memory", Level.WARNING, text, f"{more}, or the learner may be killed")
         return Finding("memory", Level.OK, text)
     if needs:
-        on_card = memory.free_device_bytes
-        needs = (
-            needs.given(host_bytes=memory.free_bytes) if on_card is None else needs.given(on_card)
-        )
-    on_host, on_gpu = (needs.host_bytes, needs.gpu_bytes) if needs else (LEAST_BYTES, 0)
+        needs = _fitted(needs, memory)
+    on_host = needs.host_bytes if needs else LEAST_BYTES
+    on_gpu = needs.gpu_bytes if needs else 0
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
     text += ", with a 4-bit base" if needs and needs.unquantized else ""
@@ -66,3 +67,10 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
         text += f", but its limit is {decimal(memory.cap_bytes)}"
         return Finding("memory", Level.PROBLEM, text, "raise it with `p2pdiloco limit --memory`")
     return Finding("memory", Level.OK, text)
+
+
+def _fitted(needs: MemoryEstimate, memory: Memory) -> MemoryEstimate:
+    """Returns the needs of a learner that adapts to the free memory of its device."""
+    if memory.free_device_bytes is None:
+        return needs.given(host_bytes=memory.free_bytes)
+    return needs.given(memory.free_device_bytes)

@@ -1,4 +1,7 @@
-"""Checks bootstrap peer, clock, reach and upload, by a visit or a node's status."""
+"""Judges the bootstrap peer, the clock, this machine's reachability and its upload speed.
+
+The facts come from a visit to a peer, or from the status of a running node.
+"""
 
 import re
 
@@ -13,13 +16,15 @@ from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
 from p2pdiloco_daemon.status.figures import JsonObject
 
 CHECKS = ("first peer", "clock", "reach", "upload")
+"""The names of these checks in the JSON report, where "first peer" is the bootstrap peer."""
 
 CLOCK_TOLERANCE_S = 5.0
-"""A node warns beyond the same."""
+"""A larger clock difference gives a warning, as it does in a running node."""
 CLOCK_ERROR_MAX_S = 300.0
-"""Beyond half the lifetime of a record in the DHT, members take each other's for expired."""
+"""A larger clock difference is a problem. It is half the lifetime of a DHT record, beyond which
+members treat each other's records as expired."""
 SLOW_BYTES_PER_S = 125_000
-"""1 Mbit/s."""
+"""An upload below this, which is 1 Mbit/s, gives a warning."""
 
 _FORWARD = "forward a TCP port of the router to this machine, and join with --listen 0.0.0.0:PORT"
 _PRIVATE = re.compile(
@@ -29,7 +34,9 @@ _PRIVATE = re.compile(
 
 
 def network_findings(target: Target, report: VisitReport) -> list[Finding]:
-    first, clock = _first_peer(target, report), _clock(report.clock_ahead_s)
+    """Returns one finding for each of `CHECKS`."""
+    first = _bootstrap_peer(target, report)
+    clock = _clock(report.clock_ahead_s)
     if target.is_running:
         return [first, clock, *_from_node(target)]
     if report.upload is None:
@@ -46,12 +53,14 @@ def skipped(checks: tuple[str, ...], reason: str) -> list[Finding]:
     return [Finding(check, Level.SKIPPED, reason) for check in checks]
 
 
-def _first_peer(target: Target, report: VisitReport) -> Finding:
-    level, text, advice = _answer(target, report) if report.peer else _silence(target, report)
+def _bootstrap_peer(target: Target, report: VisitReport) -> Finding:
+    describe = _answer if report.peer else _silence
+    level, text, advice = describe(target, report)
     return Finding("first peer", level, text, advice, tuple(map(Attempt.words, report.attempts)))
 
 
 def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
+    """Returns the level, text and advice for a run in which no peer has answered."""
     if report.obstacle:
         return Level.PROBLEM, f"no handshake was tried: {report.obstacle[0]}", report.obstacle[1]
     advice = _advice_for(report.attempts)
@@ -65,7 +74,7 @@ def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
 
 
 def _advice_for(attempts: tuple[Attempt, ...]) -> str:
-    """Goes by the address that got furthest."""
+    """Returns the advice that fits the address that got furthest."""
     best = max(attempts, key=lambda each: list(Stage).index(each.stage))
     if best.stage is Stage.ADDRESS:
         return "ask the owner for a new invite"
@@ -75,8 +84,9 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
         return "another program has that port, or the bootstrap peer hangs: tell the owner"
     is_refused = any(each.is_refused for each in attempts)
     restart = "ask the owner to start `p2pdiloco bootstrap` again"
-    is_here = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
-    if all(_PRIVATE.match(each.address) for each in attempts) and not (is_here and is_refused):
+    is_loopback = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
+    is_private = all(_PRIVATE.match(each.address) for each in attempts)
+    if is_private and not (is_loopback and is_refused):
         inside = f"; if you are on it, {restart}" if is_refused else ""
         return (
             "these are addresses of a private network: join its VPN, or ask the owner for a public "
@@ -90,6 +100,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
 
 
 def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None]:
+    """Returns the level, text and advice for a run in which a peer has answered."""
     if report.failure:
         advice = "it may still be starting: try again, and then tell the owner"
         return Level.PROBLEM, f"is there, but gives no spec: {report.failure}", advice
@@ -127,6 +138,7 @@ def _clock(ahead_s: float | None) -> Finding:
 
 
 def _reach(is_dialable: bool | None, has_relay: bool) -> Finding:
+    """Judges how others can reach this machine. `is_dialable` is None if that was not tested."""
     if is_dialable:
         return Finding("reach", Level.OK, "directly: the peer has dialed this machine")
     direct = "the peer cannot dial this machine"
@@ -151,9 +163,9 @@ def _upload(upload: Upload, cap: float | None) -> Finding:
             return Finding("upload", Level.SKIPPED, f"a probe would be too large{limit}")
         advice = "try again; if it stays so, stop other uploads on this link"
         return Finding("upload", Level.WARNING, f"the probe failed: {upload.failure}", advice)
-    is_bound = upload.is_cut_short or upload.bytes_per_s >= CAPACITY_MAX
-    text = f"{'at least ' if is_bound else ''}{_rate(upload.bytes_per_s)}{limit}"
-    if upload.bytes_per_s < SLOW_BYTES_PER_S and not is_bound:
+    is_lower_bound = upload.is_cut_short or upload.bytes_per_s >= CAPACITY_MAX
+    text = f"{'at least ' if is_lower_bound else ''}{_rate(upload.bytes_per_s)}{limit}"
+    if upload.bytes_per_s < SLOW_BYTES_PER_S and not is_lower_bound:
         advice = "stop other uploads, or use a cable; a slow node may miss merges"
         return Finding("upload", Level.WARNING, text, advice)
     return Finding("upload", Level.OK, text)
@@ -164,12 +176,14 @@ def _rate(bytes_per_s: float) -> str:
 
 
 def _from_node(target: Target) -> list[Finding]:
+    """Returns the findings "reach" and "upload" from the status of the running node."""
     status = target.status
     if status is None or status["state"] in ("paused", "starting", "fetching"):
         state = f"is {status['state']}" if status else "does not answer"
         return skipped(CHECKS[2:], f"the running node is asked for this, and it {state}")
     upload = Finding("upload", Level.SKIPPED, "the node has not measured it; a probe would disturb")
-    if capacity := status["traffic"].get("upload_capacity_bytes_per_s"):
+    capacity = status["traffic"].get("upload_capacity_bytes_per_s")
+    if capacity:
         upload = _upload(Upload(bytes_per_s=capacity), target.upload_cap_bytes_per_s)
     return [_reach_of_node(status), upload]
 
@@ -180,7 +194,8 @@ def _reach_of_node(status: JsonObject) -> Finding:
         if not status["network"]["connected"]:
             return Finding("reach", Level.SKIPPED, "the node's network process is restarting")
         return Finding("reach", Level.OK, "from this machine only: the node listens on loopback")
-    if (reach := Reach.of(sentence)) is Reach.UNTESTED:
+    reach = Reach.of(sentence)
+    if reach is Reach.UNTESTED:
         return Finding("reach", Level.SKIPPED, sentence)
     if reach is Reach.OUTBOUND_ONLY:
         return Finding("reach", Level.WARNING, f"not at all: {sentence}", _FORWARD)

@@ -13,11 +13,12 @@ from p2pdiloco_daemon.doctor.finding import Finding, Level
 class Interpreter:
     description: str
     is_translated: bool = False
-    """Whether it is an Intel build on Apple silicon."""
+    """Whether this is an Intel build that runs on Apple silicon."""
     path_encoding: str = "utf-8"
 
     @classmethod
     def this(cls) -> Self:
+        """Describes the running interpreter."""
         system = platform.uname()
         return cls(
             description=f"{platform.python_version()} on {system.system} {system.machine} with "

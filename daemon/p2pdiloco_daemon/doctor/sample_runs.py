@@ -1,4 +1,8 @@
-"""A run of each task, with random weights and made-up data, built and trained as a real one is."""
+"""Builds a sample run of each task, with random weights and made-up data, for `doctor --device`.
+
+The runs are built and trained by the same code as real ones. Each function that is named after a
+task writes that run's input files into a folder, and returns its draft spec.
+"""
 
 import json
 import random
@@ -69,6 +73,8 @@ _NUM_CHATS = 200
 
 @dataclass(frozen=True, slots=True)
 class SampleRun:
+    """A built run, whose files are in `directory`."""
+
     spec: RunSpec
     directory: Path
 
@@ -79,7 +85,7 @@ class SampleRun:
         return list(genesis_anchors(self.directory, self.spec))
 
     def trainer(self, device: str, precision: Precision | None = None) -> LocalModel:
-        """Returns a node's trainer with the first weights. It chooses its fit as a node does."""
+        """Returns a trainer with the initial weights, fitted to the device as a node's would be."""
         activate(device, is_exact=self.spec.traits.rolls_out)
         start = Start(
             spec=self.spec.model_dump_json(),
@@ -89,7 +95,8 @@ class SampleRun:
             threads=1,  # on the CPU, more would only enlarge the micro-batch
             preferences=Preferences(precision=precision).model_dump_json(),
         )
-        task, (fit, _) = self.task(), choose_fit(self.spec, start)
+        task = self.task()
+        fit, _ = choose_fit(self.spec, start)
         trainer = task.trainer(task.model(fit.precision, device), start.node_key, device, fit)
         for p, values in enumerate(self.first_weights()):
             trainer.overwrite_fragment(p, np.array(values))
@@ -98,7 +105,8 @@ class SampleRun:
 
 def build(write_inputs: Callable[[Path], RunSpec], folder: Path) -> SampleRun:
     """Builds a run in an empty folder. `write_inputs` is one of the functions below."""
-    draft, directory = with_defaults(write_inputs(folder)), folder / "run"
+    draft = with_defaults(write_inputs(folder))
+    directory = folder / "run"
     inner = draft.inner.model_copy(update={"warmup_steps": 0})
     directory.mkdir()
     inputs = Inputs(draft.model_copy(update={"inner": inner}), folder)
@@ -106,7 +114,7 @@ def build(write_inputs: Callable[[Path], RunSpec], folder: Path) -> SampleRun:
 
 
 def text(folder: Path, config: Config = TINY) -> RunSpec:
-    """A new language model, which trains with Muon."""
+    """Drafts the pretraining of a new language model, which uses Muon."""
     (folder / "text.txt").write_text("\n".join(" ".join(each) for each in _counting()))
     data = DataSpec(source="files", paths=("text.txt",), sequence_length=64)
     return RunSpec(name="text", defaults=DEFAULTS, model=ModelSpec(config=dict(config)), data=data)
@@ -117,7 +125,7 @@ def experts(folder: Path) -> RunSpec:
 
 
 def chat(folder: Path, config: Config = TINY) -> RunSpec:
-    """LoRA on chats of 50 to 200 tokens."""
+    """Drafts LoRA fine-tuning on chats of 50 to 200 tokens."""
     rows = [json.dumps({"question": each[0], "answer": each[1]}) for each in _counting()]
     (folder / "chats.jsonl").write_text("\n".join(rows))
     data = DataSpec(source="files", paths=("chats.jsonl",))
@@ -125,20 +133,21 @@ def chat(folder: Path, config: Config = TINY) -> RunSpec:
 
 
 def rl(folder: Path) -> RunSpec:
-    """GRPO with LoRA and a KL penalty, on trajectories of two turns."""
+    """Drafts GRPO with LoRA and a KL penalty, on trajectories of two turns."""
     draft = fine_tuning("rl", _write_checkpoint(folder, TINY), DataSpec(), AdapterSpec(), 256)
     sizes = {"num_groups": 2, "group_size": 4, "turns_max": 2, "answer_tokens_max": 8}
     return for_rl(draft, kl_weight=0.04, **sizes)
 
 
 def vit(folder: Path, preset: Preset = "tiny-vit") -> RunSpec:
-    """A new classifier of images whose class is their brightest channel."""
+    """Drafts a new classifier of images whose class is their brightest channel."""
     rng = np.random.default_rng(0)
     for number in range(60):
         pixels = rng.integers(0, 200, (16, 16, 3), np.uint8)
         pixels[..., number % 3] += 20
-        (of_class := folder / "images" / str(number % 3)).mkdir(parents=True, exist_ok=True)
-        Image.fromarray(pixels).save(of_class / f"{number}.png")
+        class_folder = folder / "images" / str(number % 3)
+        class_folder.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(class_folder / f"{number}.png")
     return RunSpec(
         name="vision",
         defaults=DEFAULTS,
@@ -150,11 +159,12 @@ def vit(folder: Path, preset: Preset = "tiny-vit") -> RunSpec:
 
 
 def resnet(folder: Path) -> RunSpec:
-    """The same with convolutions and batch normalization."""
+    """Drafts the same classifier as `vit`, with convolutions and batch normalization."""
     return vit(folder, "tiny-resnet")
 
 
 def _counting() -> list[tuple[str, str]]:
+    """Returns pairs of a request to count and its answer."""
     rng = random.Random(0)
     spans = [(rng.randrange(60), rng.randrange(2, 40)) for _ in range(_NUM_CHATS)]
     return [
@@ -164,7 +174,8 @@ def _counting() -> list[tuple[str, str]]:
 
 
 def _write_checkpoint(folder: Path, config: Config) -> str:
-    tokenizer, checkpoint = byte_tokenizer(), folder / "checkpoint"
+    tokenizer = byte_tokenizer()
+    checkpoint = folder / "checkpoint"
     tokenizer.add_special_tokens({"eos_token": "<|end|>"})
     tokenizer.chat_template = _TEMPLATE
     tokenizer.save_pretrained(checkpoint)

@@ -1,4 +1,4 @@
-"""Checks for settings of WSL and macOS that keep a node from its local network."""
+"""Checks for settings of WSL and macOS that cut a node off from its local network."""
 
 import platform
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.system import wsl
 
 LOCAL_NETWORK_PRIVACY_MACOS = 15
-"""From this release on, access to the LAN is granted by a program's UUID (Apple's TN3179)."""
+"""From this macOS release on, LAN access is granted by a program's UUID (Apple's TN3179)."""
 
 _BEHIND_NAT = Finding(
     "system",
@@ -28,7 +28,7 @@ _UNDER_LAUNCHD = Finding(
 
 
 def system_findings() -> Iterator[Finding]:
-    """Yields nothing where all is well."""
+    """Yields a warning for each such setting, and nothing if all is well."""
     if wsl.is_wsl() and wsl.ask("wslinfo", "--networking-mode") == "nat":
         yield _BEHIND_NAT
     macos = int(platform.mac_ver()[0].partition(".")[0] or 0)

@@ -1,4 +1,4 @@
-"""Reads the doctor's target: an invite, a node's directory, a running node."""
+"""Reads what the doctor is to examine: an invite, a node's directory, or a running node."""
 
 import os
 from dataclasses import dataclass, replace
@@ -20,23 +20,25 @@ from p2pdiloco_daemon.storage.own_paths import remembered_paths
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
+    """What is known about the run and this machine's node before any check is made."""
+
     directory: Path | None
-    """None if this user has no data directory."""
+    """The node's directory, or None if this user has no data directory."""
     invite: Invite | None = None
     run: NodeDirectory | None = None
-    """None if no run is known. Its directory need not exist."""
+    """The run, or None if no run is known. Its directory need not exist."""
     has_joined: bool = False
     spec: RunSpec | None = None
     certificate: bytes = b""
     is_running: bool = False
     status: JsonObject | None = None
-    """The running node's answer."""
+    """The running node's status, if it has answered."""
     ended: str | None = None
     """Why the node does not start by itself: "left" or "finished"."""
     upload_cap_bytes_per_s: float | None = None
     memory_cap_bytes: int | None = None
     missing_data: str | None = None
-    """A path of `join --data` that names nothing any more."""
+    """A path given to `join --data` that no longer matches any file."""
     problem: str | None = None
     """Why the directory or the running node could not be read, and what to do."""
 
@@ -46,13 +48,16 @@ class Target:
 
 
 def read_target(directory: Path | None, invite: Invite | None) -> Target:
-    """Changes nothing. This blocks."""
+    """Reads the target from the directory and the invite, without changing anything. This
+    blocks."""
     target = Target(directory=directory, invite=invite)
     if invite:
         run = NodeDirectory(directory or Path(), invite.run_id, invite.owner, invite.bootstraps)
         target = replace(target, run=replace(run, relays=invite.relays))
     try:
-        if directory and (joined := joined_run(directory, invite.run_id if invite else None)):
+        run_id = invite.run_id if invite else None
+        joined = joined_run(directory, run_id) if directory else None
+        if directory and joined:
             target = replace(target, run=target.run or joined, has_joined=True)
             target = replace(target, is_running=is_in_use(directory))
             target = _with_files(target, joined)
@@ -62,7 +67,8 @@ def read_target(directory: Path | None, invite: Invite | None) -> Target:
 
 
 def _with_files(target: Target, node: NodeDirectory) -> Target:
-    signed, path = node.spec(), node.directory / CERTIFICATE_FILE
+    signed = node.spec()
+    path = node.directory / CERTIFICATE_FILE
     is_own = signed is not None and signed.spec.data.source == "own"
     return replace(
         target,
@@ -73,6 +79,7 @@ def _with_files(target: Target, node: NodeDirectory) -> Target:
 
 
 def missing_data(directory: Path) -> str | None:
+    """Returns the first remembered path of `join --data` that no longer matches any file."""
     for name in remembered_paths(RunFiles.in_directory(directory)):
         if not os.path.exists(name) and not Search(DataReport(), "train").glob(name, directory):
             return name
@@ -80,7 +87,7 @@ def missing_data(directory: Path) -> str | None:
 
 
 def run_finding(target: Target, now: float) -> Finding:
-    """Says what is examined, and what a running node says of itself."""
+    """Returns the finding that names the run, and says what state its node is in."""
     if target.problem:
         text, _, advice = target.problem.partition("; ")
         return Finding("run", Level.PROBLEM, text, advice or "mend that, and try again")
@@ -112,6 +119,7 @@ def run_finding(target: Target, now: float) -> Finding:
 def _state_finding(name: str, status: JsonObject) -> Finding:
     text = f"{name}; the node says: {status['sentence']}"
     for tone, level in (("bad", Level.PROBLEM), ("warn", Level.WARNING)):
-        if found := [each for each in status.get("findings", ()) if each["tone"] == tone]:
+        found = [each for each in status.get("findings", ()) if each["tone"] == tone]
+        if found:
             return Finding("run", level, text, found[0]["advice"] or f"see {status['page_url']}")
     return Finding("run", Level.OK, text)

@@ -1,4 +1,4 @@
-"""Checks that torch loads and that its device computes."""
+"""Checks that torch loads, and that it computes correctly on its device."""
 
 import asyncio
 
@@ -15,25 +15,26 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 
 TIMEOUT_S = 180.0
-"""A CUDA build is gigabytes, and its first import from a cold disk can take minutes."""
+"""The time limit of the check. A CUDA build has gigabytes, and a cold import can take minutes."""
 
 _INSTALL = "docs/how-to/install.md#which-torch"
 
 
 class TorchReport(BaseModel, frozen=True):
-    """A field is None if its stage was not reached."""
+    """What the child process has found. A field keeps its default if its stage was not reached."""
 
     version: str | None = None
     refusal: str | None = None
     """Why `join` would refuse the device that was asked for."""
     devices: tuple[str, ...] = ()
-    """The device of each rank. Only the first is made to compute."""
+    """The device of each rank. Only the first is tested."""
     device_name: str | None = None
     free_device_bytes: int | None = None
-    """Of the GPU that has the least."""
+    """The free memory of the GPU that has the least."""
     idle_gpus: tuple[str, ...] = ()
     """Why GPUs of this machine cannot be used."""
     is_right: bool | None = None
+    """Whether the device has computed the test gradient correctly."""
     failure: str | None = None
 
 
@@ -87,7 +88,10 @@ def torch_finding(report: TorchReport) -> Finding:
 
 
 def learner_finding(status: JsonObject | None) -> Finding | None:
-    """Takes a running learner's steps as proof, since a second process could take its memory."""
+    """Returns a finding for torch if a running learner has taken steps, and otherwise None.
+
+    Its steps prove that torch works, and a second process could take away the learner's memory.
+    """
     learner = (status and status["learner"]) or {}
     if learner.get("state") not in ("training", "idle") or not learner["step_s"]:
         return None

@@ -1,4 +1,4 @@
-"""The child that takes a training step on the device that `join` would use."""
+"""The child process that computes a gradient on the device that `join` would use."""
 
 from collections.abc import Callable
 
@@ -13,10 +13,11 @@ from p2pdiloco_daemon.system.processes.call import serve
 
 
 def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) -> TorchReport:
-    """Reports after each stage, so that the caller knows where it has crashed or hung."""
+    """Tests torch, and reports after each stage so that the caller knows where a crash was."""
 
     def extend(report: TorchReport, **facts: object) -> TorchReport:
-        report_progress(report := report.model_copy(update=facts))
+        report = report.model_copy(update=facts)
+        report_progress(report)
         return report
 
     report = extend(TorchReport(), version=str(torch.__version__))
@@ -41,7 +42,10 @@ def _name_of(device: str) -> str | None:
 
 
 def _computes_right(device: str) -> bool:
-    """The gradient of sum((X W)^2) is 2 X^T X W. Small integers are exact in any precision."""
+    """Whether the device computes the gradient of sum((X W)^2), which is 2 X^T X W.
+
+    The inputs are small integers, which are exact in any precision.
+    """
     values = torch.arange(64.0).reshape(8, 8) % 3
     weights = values.T.clone().to(device).requires_grad_()
     (values.to(device) @ weights).square().sum().backward()  # type: ignore[no-untyped-call]

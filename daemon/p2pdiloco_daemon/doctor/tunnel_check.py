@@ -1,4 +1,4 @@
-"""Checks the tunnel and the path to each peer, in a run that names relays."""
+"""Judges the tunnel and the path to each peer, in a run that names relays."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -26,10 +26,10 @@ def tunnel_findings(target: Target, report: VisitReport, why_untried: str | None
     if report.tunnel is None:
         why = why_untried or "the visit did not get that far"
         return [Finding("tunnel", Level.SKIPPED, why)]
-    trial = report.tunnel
-    outer_address = "known" if trial.has_outer_address else "not known"
-    state = f"{trial.state}; this machine's outer address is {outer_address}"
-    return [_tunnel(state), _paths(trial.paths, trial.why_not_direct)]
+    result = report.tunnel
+    outer_address = "known" if result.has_outer_address else "not known"
+    state = f"{result.state}; this machine's outer address is {outer_address}"
+    return [_tunnel(state), _paths(result.paths, result.why_not_direct)]
 
 
 def _from_node(status: JsonObject) -> list[Finding]:
@@ -47,7 +47,10 @@ def _tunnel(state: str) -> Finding:
 
 
 def _paths(paths: Mapping[str, PeerPath], why_not_direct: str | None) -> Finding:
-    """Warns if this machine is the likely cause of relayed paths, which `why_not_direct` says."""
+    """Counts the paths by kind, and warns if this machine is the likely cause of relayed ones.
+
+    `why_not_direct` describes that cause, or is empty if there is none.
+    """
     counts = Counter(path.kind for path in paths.values())
     details = tuple(f"peer {short_id(peer)}: {path.words}" for peer, path in paths.items())
     text = (

@@ -1,4 +1,4 @@
-"""Dials the peers of an invite through a tunnel of the doctor's own, as a member would."""
+"""Dials the peers of an invite through the doctor's own tunnel, as a member would."""
 
 import asyncio
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.doctor.visit_report import TunnelTrial
+from p2pdiloco_daemon.doctor.visit_report import TunnelSummary
 
 DIRECT_WITHIN_S = 10.0
 """A pair that is still relayed after this time counts as relayed."""
@@ -29,8 +29,8 @@ async def dial_by_tunnel(
     return tuple(dial.result() for dial in dials)
 
 
-def trial_of(tunnel: Tunnel, attempts: Sequence[Attempt]) -> TunnelTrial:
-    """Sums up the tunnel, and the best path that the `attempts` have found to each peer."""
+def summarize_tunnel(tunnel: Tunnel, attempts: Sequence[Attempt]) -> TunnelSummary:
+    """Summarizes the tunnel's state, and the best path that the `attempts` found to each peer."""
     connections: dict[str, list[str]] = {}
     failures: dict[str, str] = {}
     for attempt in attempts:
@@ -41,7 +41,7 @@ def trial_of(tunnel: Tunnel, attempts: Sequence[Attempt]) -> TunnelTrial:
             connections.setdefault(attempt.peer, []).append(attempt.transport)
         elif path:
             connections.setdefault(attempt.peer, []).append(multiaddrs.tunnelled(path.relay))
-    return TunnelTrial(
+    return TunnelSummary(
         state=paths.describe_tunnel(tunnel),
         has_relay=tunnel.home_relay is not None,
         has_outer_address=tunnel.report.has_outer_address,

@@ -1,6 +1,6 @@
-"""Visits a peer of the run, without entering the DHT or sending a heartbeat.
+"""Visits a peer of the run to test the connection, without entering the DHT or sending heartbeats.
 
-In a members-only run it comes as a visitor (see `membership.visits`), so it joins nothing.
+In a members-only run the doctor comes as a visitor (see `membership.visits`), so it joins nothing.
 """
 
 import asyncio
@@ -37,26 +37,36 @@ from p2pdiloco_bootstrap.membership.relay_urls import is_free_relay
 from p2pdiloco_bootstrap.membership.visits import REFUSED, VISIT_HEADER
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.doctor.tunnel_visit import dial_by_tunnel, trial_of
+from p2pdiloco_daemon.doctor.tunnel_visit import dial_by_tunnel, summarize_tunnel
 from p2pdiloco_daemon.doctor.visit_report import Upload, Visitor, VisitReport
 from p2pdiloco_daemon.peers.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
 
 CONNECT_TIMEOUT_S = 20.0
-"""A visit knows no round trip yet, and a relayed handshake takes eight. p2pd gives up sooner."""
+"""The time limit of a handshake, which p2pd usually ends sooner.
+
+It is generous, because the round-trip time is unknown and a relayed handshake takes eight trips.
+"""
 SPEC_TIMEOUT_S = 30.0
-"""The largest spec at 300 kbit/s."""
+"""The time limit for fetching the spec, which suffices for the largest one at 300 kbit/s."""
 HANDSHAKES_AT_ONCE = 4
-"""Each takes a p2pd, because one that knows several addresses does not tell them apart."""
+"""The most addresses that are tested at once.
+
+Each needs its own p2pd, since a p2pd with several addresses does not say which one has worked.
+"""
 IDLE_TIMEOUT_S = 180
-"""A p2pd ends by itself after this, if the doctor is killed. A visit takes at most half of it."""
+"""A p2pd exits after this long if the doctor is killed. A visit takes at most half as long."""
 CAPPED_S = 1.0
-"""Under a cap on the upload, all probes together send what the cap allows in this time."""
+"""Under an upload cap, all probes together send only what the cap allows in this time."""
 
 _DIAL_BACK_RESULTS = {0: True, 100: False}
+"""Whether we can be dialed, by AutoNAT's status: 0 is OK, and 100 is a failed dial."""
 
 
 async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) -> VisitReport:
-    """Continues from `dial_all`. Raises UserError or OSError if p2pd does not run."""
+    """Tries a handshake at each address that `dial_all` has reached, and visits one peer.
+
+    Raises UserError or OSError if p2pd does not run.
+    """
     with socket_prefix(scratch / "doctor") as sockets:
         slots = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
         async with asyncio.TaskGroup() as tasks:
@@ -78,7 +88,10 @@ async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) ->
 async def _visit_with_tunnel(
     visitor: Visitor, control: P2pdClient, report: VisitReport
 ) -> VisitReport:
-    """Tries the tunnel to each peer that TCP does not reach directly, and visits the first peer."""
+    """Tries the tunnel to each peer that TCP does not reach directly, and then visits a peer.
+
+    It chooses the earliest peer in the invite that has answered.
+    """
     peers = list(dict.fromkeys(each.peer for each in report.attempts))
     answering = (each for each in report.attempts if not each.failure)
     dialable = {each.peer for each in answering if not multiaddrs.is_relayed(each.address)}
@@ -86,7 +99,7 @@ async def _visit_with_tunnel(
     async with running_tunnel(Tunnel(identity, visitor.relay_urls, ("0.0.0.0", 0), None)) as tunnel:
         tunnelled = await dial_by_tunnel(tunnel, control, [p for p in peers if p not in dialable])
         attempts = (*report.attempts, *tunnelled)
-        report = replace(report, attempts=attempts, tunnel=trial_of(tunnel, attempts))
+        report = replace(report, attempts=attempts, tunnel=summarize_tunnel(tunnel, attempts))
         working = [each for each in attempts if not each.failure]
         if not working:
             return report
@@ -99,6 +112,7 @@ async def _visit_with_tunnel(
 
 @asynccontextmanager
 async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[P2pdClient]:
+    """Runs a p2pd with its control socket at `path`, and yields a client for it."""
     async with running_p2pd(
         [f"-listen=/unix{path}", f"-idleTimeout={IDLE_TIMEOUT_S}s", *arguments]
     ):
@@ -130,13 +144,19 @@ def _why_no_handshake(error: Exception) -> str:
 
 
 class _Visit:
+    """The conversation with one peer, over the connection that `where` has found."""
+
     def __init__(
         self, visitor: Visitor, control: P2pdClient, where: Attempt, may_probe: bool = True
     ) -> None:
-        self._visitor, self._control, self._where, self._peer = visitor, control, where, where.peer
+        self._visitor = visitor
+        self._control = control
+        self._where = where
+        self._peer = where.peer
         self._may_probe = may_probe
 
     async def run(self, report: VisitReport) -> VisitReport:
+        """Fetches the spec, measures the upload, and tests whether this machine can be reached."""
         open_stream = partial(self._control.open_stream, protocol=HTTP_PROTOCOL)
         async with new_session(open_stream) as session:
             session.headers[VISIT_HEADER] = self._visitor.certificate.hex()
@@ -161,7 +181,9 @@ class _Visit:
     async def _ask_for_spec(
         self, session: aiohttp.ClientSession, report: VisitReport
     ) -> VisitReport:
-        url, timeout = peer_url(self._peer, "/v1/spec"), aiohttp.ClientTimeout(SPEC_TIMEOUT_S)
+        """Fetches and checks the spec, and compares our clock with the response's date."""
+        url = peer_url(self._peer, "/v1/spec")
+        timeout = aiohttp.ClientTimeout(SPEC_TIMEOUT_S)
         async with (
             asking(self._peer),
             session.get(url, timeout=timeout, allow_redirects=False) as response,
@@ -182,25 +204,33 @@ class _Visit:
             return replace(report, incompatibility=one_line(error))
 
     async def _measure_upload(self, exchange: Exchange) -> Upload:
-        cap, best = self._visitor.upload_cap_bytes_per_s, 0.0
+        """Times uploads to the peer, within the node's upload cap if it has one."""
+        cap = self._visitor.upload_cap_bytes_per_s
+        best = 0.0
         for _ in range(1 if cap else PROBES_MAX):
             probe = Probe(self._peer)
             try:
                 while (size := probe.next_bytes) is not None:
                     if cap and probe.sent_bytes + size > cap * CAPPED_S:
                         return Upload(bytes_per_s=min(best, cap) or None, is_cut_short=True)
-                    probe.answered(took_s := await exchange.time_upload(self._peer, size))
-                    best = max(best, size / took_s) if cap else best
+                    took_s = await exchange.time_upload(self._peer, size)
+                    probe.answered(took_s)
+                    if cap:
+                        best = max(best, size / took_s)
             except (ExchangeError, PeerError) as error:
                 is_unserved = isinstance(error, Refused) and error.status in (403, 404, 405)
                 failure = one_line(error).replace(self._peer, "the peer")
                 return Upload(bytes_per_s=best or None, is_served=not is_unserved, failure=failure)
-            if (best := max(best, probe.rate or 0.0)) >= CAPACITY_MAX:
+            best = max(best, probe.rate or 0.0)
+            if best >= CAPACITY_MAX:
                 break
         return Upload(bytes_per_s=best)
 
     async def _ask_for_dial_back(self) -> bool | None:
-        """Returns None if the peer does not try, as for an address of its own private network."""
+        """Asks the peer to dial us, and returns whether it could.
+
+        Returns None if the peer does not try, as for an address in its own private network.
+        """
         with suppress(OSError, EOFError):
             ours = map(multiaddrs.encode, await self._control.addresses())
             request = dial_request(self._visitor.peer, ours)
@@ -211,13 +241,17 @@ class _Visit:
         return None
 
     async def _is_granted_slot(self) -> bool:
+        """Whether the peer agrees to relay for us."""
         with suppress(ConnectionError):
             return (await reserve(self._control, self._peer)).is_good
         return False
 
 
 def _ahead_s(date: str) -> float | None:
-    """Returns our clock's lead over an HTTP date, of whole seconds, that has just arrived."""
+    """Returns how far our clock is ahead of an HTTP date that has just arrived.
+
+    The date is truncated to whole seconds, so half a second is added to it.
+    """
     try:
         return time.time() - (parsedate_to_datetime(date).timestamp() + 0.5)
     except (ValueError, OverflowError):

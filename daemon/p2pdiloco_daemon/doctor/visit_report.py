@@ -1,4 +1,4 @@
-"""The input and the result of `visit`, which can be imported without torch."""
+"""The input and the result of `visit`. They are apart from it, so they import without torch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,55 +12,64 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Visitor:
+    """Who the doctor is during a visit, and what it may test."""
+
     run: NodeDirectory
     key: Path
     peer: str
     certificate: bytes
-    """Empty if there is none to show."""
+    """The packed certificate, or empty if there is none to show."""
     listen: tuple[str, int]
     measures: bool
-    """Whether to test the upload and the way back."""
+    """Whether to measure the upload, and to test whether the peer can dial back."""
     upload_cap_bytes_per_s: float | None
     relay_urls: tuple[str, ...] = ()
-    """Where its tunnel meets the peers. Without any, it has no tunnel."""
+    """The relays at which the visitor's tunnel meets the peers. Without any, it has no tunnel."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TunnelTrial:
+class TunnelSummary:
+    """What a visit has found out about the tunnel."""
+
     state: str
     has_relay: bool
     has_outer_address: bool
     why_not_direct: str
-    """The likely cause, for the case that a path is relayed."""
+    """The likely cause if a path is relayed."""
     paths: Mapping[str, PeerPath]
-    """The best path to each peer of the invite, by the tunnel or not."""
+    """The best path to each peer of the invite, whether or not it uses the tunnel."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upload:
+    """The result of measuring the upload speed."""
+
     bytes_per_s: float | None = None
     is_cut_short: bool = False
-    """Whether the node's cap has ended the measurement, which makes it a lower bound."""
+    """Whether the node's cap ended the measurement early, which makes the speed a lower bound."""
     is_served: bool = True
+    """Whether the peer accepts probes at all."""
     is_spared: bool = False
-    """Whether no probe was sent, because it would have passed a free relay."""
+    """Whether no probe was sent, because it would have gone through a free relay."""
     failure: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VisitReport:
+    """What a visit has found. A field keeps its default if the visit did not get that far."""
+
     attempts: tuple[Attempt, ...]
     obstacle: tuple[str, str] | None = None
-    """The reason why no handshake was tried, and the advice."""
+    """Why no handshake was tried, and what to do about it."""
     peer: str | None = None
-    """The first of the peers that have shaken hands. The rest is about that one."""
+    """The peer that was visited after a successful handshake. The fields below describe it."""
     failure: str | None = None
     refusal: str | None = None
     incompatibility: str | None = None
     spec: RunSpec | None = None
     clock_ahead_s: float | None = None
     upload: Upload | None = None
-    """None if the visit has ended before this and the following."""
+    """None if the visit ended before the upload and the reachability were tested."""
     is_dialable: bool | None = None
     has_relay: bool = False
-    tunnel: TunnelTrial | None = None
+    tunnel: TunnelSummary | None = None
