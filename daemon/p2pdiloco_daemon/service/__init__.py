@@ -1,5 +1,5 @@
-"""Runs a peer at login, through systemd or launchd (docs/how-to/member.md).
+"""Starts a peer at login, through systemd or launchd (see docs/how-to/member.md).
 
-`job.py` has the service's command, and the interface that `systemd.py` and `launchd.py` implement.
-Both start `supervisor.py`, which runs the peer again after each crash.
+`job.py` defines the service's command, and the interface that `systemd.py` and `launchd.py`
+implement. Both managers start `supervisor.py`, which restarts the peer after each crash.
 """

@@ -1,4 +1,4 @@
-"""The service's command, and the interface of a service manager."""
+"""Defines the command that a service runs, and the interface of a service manager."""
 
 import json
 import os
@@ -12,24 +12,32 @@ from typing import Protocol
 from p2pdiloco.errors import ServiceError, UserError
 
 MARKER = "Written by `p2pdiloco service install`, which replaces it without asking."
-"""In a comment of each service file. A file without it is somebody else's."""
+"""The comment in each of our service files. A file without it belongs to somebody else."""
 
 NICE = 10
-"""The person's own programs get about nine tenths of a core for which they and a node
-compete. A bootstrap peer or a relay keeps the usual priority, since others wait for it."""
+"""A node's niceness, at which the user's own programs get about nine tenths of a shared core.
+
+A bootstrap peer or a relay keeps the usual priority, since other members wait for it.
+"""
 
 STOP_TIMEOUT_S = 60
-"""A node leaves within ten seconds, but it runs at a low priority and saves its state first."""
+"""How long the manager waits for the service to stop.
+
+A node leaves within ten seconds, but it runs at a low priority and saves its state first.
+"""
 
 _TOOL_TIMEOUT_S = STOP_TIMEOUT_S + 30
-"""`systemctl` and `launchctl` may wait for the node to stop."""
+"""The time limit for `systemctl` and `launchctl`, which may wait for the node to stop."""
 
 _MODULE = ("-P", "-m", "p2pdiloco_daemon.service.supervisor")
-"""Installed service files name it, so it must not move."""
+"""The arguments that run the supervisor. Installed service files name it, so it must not move."""
 
 _PATH_VARIABLES = ("XDG_DATA_HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "SSL_CERT_FILE")
 _OTHER_VARIABLES = ("HF_HUB_OFFLINE", "CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
-"""A service does not inherit the shell's variables. Tokens and proxies may hold secrets."""
+"""A service does not inherit the shell's environment, so these variables are copied to it.
+
+Tokens and proxy settings are left out, since they may hold secrets.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +45,15 @@ class Role:
     """A kind of peer. A user may have one service of each."""
 
     name: str
-    """As in flags and file names."""
+    """The role's name in flags and file names."""
     command: str
-    """The `p2pdiloco` command that runs it."""
+    """The `p2pdiloco` command that runs such a peer."""
     noun: str
-    """As in messages."""
+    """The role's name in messages."""
 
     @property
     def flag(self) -> str:
-        """What follows a `service` action to choose this role, with its space."""
+        """The flag that selects this role in a `service` command, with a leading space, or ""."""
         return "" if self == NODE else f" --{self.name}"
 
 
@@ -58,36 +66,39 @@ NODE, FIRST_PEER, RELAY = ROLES = (
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """All paths are absolute."""
+    """What a service runs. All paths are absolute."""
 
     python: Path
     notes: Path
-    """The folder of the service's log and of its last note."""
+    """The folder for the service's log and its last note."""
     directory: Path
-    """The peer's."""
+    """The peer's directory."""
     options: tuple[str, ...]
-    """Of the role's command."""
+    """The options for the role's command."""
     role: Role = NODE
 
     @property
     def command(self) -> list[str]:
+        """The command line that starts the supervisor."""
         role = () if self.role == NODE else (self.role.command,)
         places = str(self.notes), str(self.directory)
         return [str(self.python), *_MODULE, *places, *role, *self.options]
 
     @property
     def peer_arguments(self) -> list[str]:
+        """The arguments with which the supervisor starts `p2pdiloco`."""
         return [self.role.command, f"--dir={self.directory}", *self.options]
 
     @staticmethod
     def of_arguments(python: str, notes: str, directory: str, *words: str) -> "Job":
-        """Reads the supervisor's arguments. Without the name of a command, it is `join`."""
+        """Builds a job from the supervisor's arguments. If they name no command, it is `join`."""
         named = next((role for role in ROLES if words[:1] == (role.command,)), None)
         options = words[1:] if named else words
         return Job(Path(python), Path(notes), Path(directory), options, named or NODE)
 
     @staticmethod
     def of_command(command: object) -> "Job | None":
+        """Parses a `command` from a service file. Returns None unless it starts our supervisor."""
         if isinstance(command, list) and all(isinstance(word, str) for word in command):
             match command:
                 case [python, a, b, c, notes, directory, *options] if (a, b, c) == _MODULE:
@@ -96,18 +107,24 @@ class Job:
 
 
 class ServiceManager(Protocol):
-    """The methods that ask the manager raise UserError where there is none, else ServiceError."""
+    """The interface of systemd and launchd.
+
+    The methods that talk to the manager raise UserError if this machine has none, and ServiceError
+    for other failures.
+    """
 
     @property
     def path(self) -> Path:
         """The path of the service's file."""
 
-    def render(self, job: Job, environment: Mapping[str, str]) -> bytes: ...
+    def render(self, job: Job, environment: Mapping[str, str]) -> bytes:
+        """Returns the content of the service's file."""
 
     def parse(self, content: bytes) -> Job | None:
-        """Returns None unless `render` made it."""
+        """Returns the job in a service file, or None unless `render` has written that file."""
 
-    def require_usable(self) -> None: ...
+    def require_usable(self) -> None:
+        """Raises UserError unless this user can manage services here."""
 
     def start(self) -> None:
         """Starts the service now, and at each login."""
@@ -125,13 +142,15 @@ class ServiceManager(Protocol):
 
 
 def kept_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that say where a node's files are and which GPUs it may use."""
-    paths = {
-        name: os.path.abspath(os.path.expanduser(value))
-        for name in _PATH_VARIABLES
-        if (value := environment.get(name))
-        and (os.path.isabs(value) or not name.startswith("XDG_"))  # else it counts as unset
-    }
+    """Returns the variables that say where a node's files are and which GPUs it may use."""
+    paths = {}
+    for name in _PATH_VARIABLES:
+        value = environment.get(name)
+        if not value:
+            continue
+        # The XDG specification treats a relative path as unset.
+        if os.path.isabs(value) or not name.startswith("XDG_"):
+            paths[name] = os.path.abspath(os.path.expanduser(value))
     return paths | {name: environment[name] for name in _OTHER_VARIABLES if name in environment}
 
 
@@ -167,6 +186,7 @@ def run_tool(*command: str, check: bool = True) -> subprocess.CompletedProcess[s
 
 
 def complaint_of(result: subprocess.CompletedProcess[str]) -> str:
+    """Returns a failed tool's error output as one short line, or else its exit code."""
     return " ".join(result.stderr.split())[:300] or f"exit code {result.returncode}"
 
 

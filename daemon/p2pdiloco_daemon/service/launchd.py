@@ -1,4 +1,4 @@
-"""The service as an agent of launchd. See launchd.plist(5) and launchctl(1)."""
+"""Runs the service as a launchd agent on macOS. See launchd.plist(5) and launchctl(1)."""
 
 import os
 import plistlib
@@ -27,7 +27,7 @@ _POLL_S = 0.5
 
 
 class Launchd:
-    """A `ServiceManager`."""
+    """The `ServiceManager` for macOS."""
 
     def __init__(self, role: Role = NODE) -> None:
         self._label = f"p2pdiloco.{role.name}"
@@ -74,7 +74,7 @@ class Launchd:
         run_tool("launchctl", "bootstrap", self._domain, str(self.path))
 
     def stop(self) -> None:
-        # It may return before the agent has ended, and fails if the agent is not loaded.
+        # `bootout` may return before the agent has ended, and fails if the agent is not loaded.
         answer = run_tool("launchctl", "bootout", self._service, check=False)
         deadline = time.monotonic() + STOP_TIMEOUT_S + 10
         while self._description() is not None:
@@ -92,5 +92,6 @@ class Launchd:
         return "at login, and stops when you log out"
 
     def _description(self) -> str | None:
+        """Returns what launchd prints about the agent, or None if the agent is not loaded."""
         answer = run_tool("launchctl", "print", self._service, check=False)
         return None if answer.returncode else answer.stdout

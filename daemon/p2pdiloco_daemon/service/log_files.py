@@ -1,4 +1,4 @@
-"""The supervisor's log and its last note, which `service status` shows."""
+"""Writes the supervisor's log, and its last note, which `service status` shows."""
 
 import logging
 import sys
@@ -11,7 +11,7 @@ LOG_FILE = "service.log"
 _NOTE_FILE = "last-note.txt"
 
 LOG_BYTES_MAX = 2 << 20
-"""Some ten thousand lines. One older file of this size is kept."""
+"""The size at which the log is rotated, about ten thousand lines. One older file is kept."""
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +30,7 @@ def open_log(folder: Path) -> None:
 
 
 def leave_note(folder: Path, sentence: str) -> None:
+    """Logs what has just happened to the service, and saves it as the last note."""
     note = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {sentence}"
     logger.info("%s", note)
     try:

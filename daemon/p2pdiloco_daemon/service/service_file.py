@@ -1,4 +1,4 @@
-"""Installs and removes the service's file, and never touches another's."""
+"""Installs and removes the service's file, and never touches a file that we did not write."""
 
 import os
 import tempfile
@@ -10,17 +10,18 @@ from p2pdiloco.errors import ServiceError, UserError
 from p2pdiloco_daemon.service.job import Job, ServiceManager, require_plain_text
 
 _FILE_BYTES_MAX = 1 << 20
-"""Ours has about a thousand."""
+"""The most bytes that are read from a service file. Ours has about a thousand."""
 
 
 def installed_job(manager: ServiceManager) -> Job | None:
-    """Returns None if there is no file; UserError if there is one of somebody else."""
+    """Returns the installed job, or None. Raises UserError if the file is somebody else's."""
     path = manager.path
     if not os.path.lexists(path):
         return None
     if os.path.isfile(path):
         with _file_access(path), path.open("rb") as file:
-            if job := manager.parse(file.read(_FILE_BYTES_MAX)):
+            job = manager.parse(file.read(_FILE_BYTES_MAX))
+            if job:
                 return job
     raise UserError(
         f"{path} was not written by `p2pdiloco service install`, so it is left as it is; "
@@ -29,7 +30,8 @@ def installed_job(manager: ServiceManager) -> Job | None:
 
 
 def install(manager: ServiceManager, job: Job, environment: Mapping[str, str]) -> Job | None:
-    """Starts the service, and returns the job that it replaces."""
+    """Writes the service's file and starts the service. Returns the job that it replaces, if
+    any."""
     require_plain_text([*job.command, *environment.values()])
     before = installed_job(manager)
     manager.require_usable()
@@ -39,7 +41,7 @@ def install(manager: ServiceManager, job: Job, environment: Mapping[str, str]) -
             manager.stop()
         manager.start()
     except ServiceError:
-        if not before:  # it would otherwise start at the next login, after an error
+        if not before:  # Otherwise the service would start at the next login, despite the error.
             with suppress(ServiceError):
                 manager.stop()
             with _file_access(manager.path):
@@ -49,8 +51,9 @@ def install(manager: ServiceManager, job: Job, environment: Mapping[str, str]) -
 
 
 def remove(manager: ServiceManager) -> Job | None:
-    """Stops the service, and returns the job that it had."""
-    if job := installed_job(manager):
+    """Stops the service and removes its file. Returns the job that it had, if any."""
+    job = installed_job(manager)
+    if job:
         manager.require_usable()
         manager.stop()
         with _file_access(manager.path):

@@ -1,9 +1,10 @@
-"""Runs a peer for systemd or launchd, and again after each crash.
+"""Runs a peer for systemd or launchd, and restarts it after each crash.
 
     python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [COMMAND] [OPTION...]
 
 The managers cannot do this themselves: launchd cannot tell a usage error from a crash, and neither
-launchd nor systemd before 254 backs off. It imports little, since it lives as long as the node.
+launchd nor systemd before 254 backs off. This module imports little, since its process lives as
+long as the node.
 """
 
 import logging
@@ -21,29 +22,37 @@ from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_com
 from p2pdiloco_daemon.system.signals import interruptible
 
 USAGE_ERROR = 2
-"""The exit code of a problem that the person must mend."""
+"""The exit code for a problem that only the user can fix."""
 
 _DRAIN_S = 5.0
+"""The longest wait for the rest of a peer's output after it has exited."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Waits:
+    """The supervisor's timing."""
+
     first_s: float = 10.0
+    """The wait after the first crash. It doubles after each further one."""
     longest_s: float = 1800.0
-    """A node that cannot start then takes about one per cent of a core for its attempts."""
+    """The longest wait. A node that cannot start then uses about 1 % of a core on its attempts."""
     healthy_s: float = 600.0
-    """A crash after so long a run counts as the first."""
+    """A crash after running for this long counts as a first crash again."""
     lock_s: float = 5.0
-    """Between two looks at a directory that another node uses."""
+    """How often a directory that another process has locked is checked."""
 
 
 def supervise(
     command: Sequence[str], directory: Path, notes: Path, waits: Waits, noun: str = NODE.noun
 ) -> int:
-    """Returns 0 once the node has ended as it should, and USAGE_ERROR if it refuses to run."""
-    note, wait_s = partial(leave_note, notes), 0.0
+    """Runs `command` again after each crash, with backoff.
+
+    Returns 0 once the peer has ended normally, and USAGE_ERROR if it refuses to run.
+    """
+    note = partial(leave_note, notes)
+    wait_s = 0.0
     while True:
         if is_in_use(directory):
             note(f"waiting: this {noun} already runs elsewhere, such as in a terminal")
@@ -66,7 +75,7 @@ def supervise(
 
 
 def _run_node(command: Sequence[str]) -> tuple[int, str]:
-    """Returns the exit code, and the node's error or else its last line."""
+    """Runs the peer once. Returns its exit code, and its error or else its last line of output."""
     node = SupervisedCommand(command, on_line=partial(logger.info, "%s"))
     try:
         node.process.wait()
@@ -82,7 +91,8 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
 
 def main(arguments: Sequence[str]) -> int:
     job = Job.of_arguments(sys.executable, *arguments)
-    command = cli_command(*job.peer_arguments, *(["--unless-ended"] if job.role == NODE else []))
+    node_flags = ["--unless-ended"] if job.role == NODE else []
+    command = cli_command(*job.peer_arguments, *node_flags)
     open_log(job.notes)
     try:
         with interruptible():

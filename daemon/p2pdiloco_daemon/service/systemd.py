@@ -1,4 +1,4 @@
-"""The service as a systemd user unit: systemd.service(5), systemd.syntax(7)."""
+"""Runs the service as a systemd user unit. See systemd.service(5) and systemd.syntax(7)."""
 
 import json
 import os
@@ -22,15 +22,19 @@ from p2pdiloco_daemon.service.job import (
 from p2pdiloco_daemon.system.wsl import is_wsl
 
 UNIT = "p2pdiloco.service"
-"""A node's. The other roles add their names."""
+"""The unit of a node. The units of the other roles have the role in their name."""
 
 _BOOTED = Path("/run/systemd/system")
-"""Exists if systemd is the init system; see sd_booted(3)."""
+"""This directory exists if systemd is the init system; see sd_booted(3)."""
 
 _HEAD = f"# {MARKER}\n# Command: "
+"""The start of our unit files. The command follows as JSON, which `parse` reads back."""
 
 _LAUNCHER = ("/bin/sh", "-c", 'exec "$@"', "sh")
-"""systemd refuses a program whose path has a quote or a backslash, but takes any argument."""
+"""Starts the command through a shell.
+
+systemd refuses a program whose path has a quote or a backslash, but accepts any argument.
+"""
 
 _LOW_PRIORITY = (
     f"Nice={NICE}",
@@ -55,7 +59,7 @@ WantedBy=default.target
 
 
 class Systemd:
-    """A `ServiceManager`."""
+    """The `ServiceManager` for Linux."""
 
     def __init__(self, role: Role = NODE) -> None:
         self._role = role
@@ -87,7 +91,8 @@ class Systemd:
         return "\n".join(lines).encode()
 
     def parse(self, content: bytes) -> Job | None:
-        if content.startswith(head := _HEAD.encode()):
+        head = _HEAD.encode()
+        if content.startswith(head):
             with suppress(ValueError, RecursionError):
                 return Job.of_command(json.loads(content.removeprefix(head).partition(b"\n")[0]))
         return None
@@ -112,7 +117,7 @@ class Systemd:
             )
 
     def start(self) -> None:
-        # By its path: the manager may have another XDG_CONFIG_HOME than this shell, and links it.
+        # Enabling by path makes systemd link the file, even if it has another XDG_CONFIG_HOME.
         _systemctl("enable", str(self.path))
         _systemctl("restart", self._unit)
 
@@ -123,7 +128,7 @@ class Systemd:
 
     def forget(self) -> None:
         _systemctl("daemon-reload")
-        # It fails unless the unit has failed.
+        # This command fails unless the unit is in the failed state.
         run_tool("systemctl", "--user", "reset-failed", self._unit, check=False)
 
     def is_running(self) -> bool:
@@ -155,6 +160,7 @@ class Systemd:
 
 
 def _quoted(word: str) -> str:
+    """Quotes a word for a unit file, in which `%` would begin a specifier."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"'
 
@@ -164,6 +170,7 @@ def _systemctl(*arguments: str) -> str:
 
 
 def _without_systemd(role: Role) -> str:
+    """Returns the message, with advice, for a machine on which systemd does not run."""
     if is_wsl():
         return (
             "this WSL runs without systemd; add the lines `[boot]` and `systemd=true` to "
