@@ -1,5 +1,6 @@
 """Runs and supervises several real nodes on one machine, for `p2pdiloco demo`.
 
-Begin with `supervisor.py`. It starts the `processes.py` and follows them by `polling.py`. At the
-end, `evaluation.py` evaluates their models in a child, and `outcome.py` gives the verdict.
+Start with `supervisor.py`. It starts the nodes (`processes.py`) and polls their status
+(`polling.py`). At the end, `evaluation.py` evaluates the model in a child process, and `outcome.py`
+decides whether the demo has succeeded.
 """

@@ -10,7 +10,7 @@ import numpy as np
 from PIL import Image
 
 _DARKEST = 16
-"""A pixel counts the inked cells in a block of 4 by 4."""
+"""The highest pixel value. Each pixel counts the inked cells in a block of 4 by 4."""
 
 
 def write_digits(folder: Path) -> None:

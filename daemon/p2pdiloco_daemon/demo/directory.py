@@ -1,4 +1,4 @@
-"""Guards a person's files against a demo that writes into their directory."""
+"""Protects a user's files from a demo that writes into their directory."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,18 +8,22 @@ from tempfile import TemporaryDirectory
 from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 
 SAMPLE_IMAGE = "held-out.png"
-"""In the checkpoint of a vision demo."""
+"""The name of the example image that a vision demo leaves in its checkpoint."""
 
 _OPTIONAL_FILES = (
     *("chat_template.jinja", "generation_config.json", "tokenizer.json", "tokenizer_config.json"),
     *("preprocessor_config.json", SAMPLE_IMAGE),
 )
-"""Files of an earlier demo's checkpoint that would change the meaning of one without them."""
+"""Files that only some checkpoints have. Leftovers would change the meaning of a new one."""
 
 
 def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
-    """Raises UserError if no demo has run here, yet a file has a log's or the checkpoint's name."""
-    bootstrap, log = directory / "bootstrap", directory / "bootstrap.log"
+    """Marks the directory as a demo's, unless a demo has already run in it.
+
+    Raises UserError if a file of the user has the name of a log or of the checkpoint.
+    """
+    bootstrap = directory / "bootstrap"
+    log = directory / "bootstrap.log"
     if is_ours(bootstrap) and log.exists():
         return
     logs = [f"node-{index + 1}.log" for index in range(num_nodes_max)]
@@ -30,7 +34,7 @@ def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
 
 @contextmanager
 def replacing_checkpoint(checkpoint: Path) -> Iterator[Path]:
-    """Yields an empty folder whose files then replace those of `checkpoint`. Others are kept."""
+    """Yields an empty folder, whose files then move into `checkpoint`. Unrelated files are kept."""
     checkpoint.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix="unfinished-", dir=checkpoint) as scratch:
         yield Path(scratch)

@@ -1,4 +1,4 @@
-"""The demo's live table in a terminal, or elsewhere a line now and then."""
+"""Shows the demo's progress: a live table in a terminal, and otherwise a line now and then."""
 
 import contextlib
 import time
@@ -32,7 +32,7 @@ PLAIN_REPORT_EVERY_S = 10.0
 
 
 class Display:
-    """Writes to stderr, because stdout is for the outcome."""
+    """Shows the demo's progress on stderr, because stdout is reserved for the outcome."""
 
     def __init__(self) -> None:
         self._console = Console(stderr=True)
@@ -54,7 +54,9 @@ class Display:
     ) -> None:
         if self._console.is_terminal and self._live is not None:
             self._live.update(view(nodes, statuses, headline), refresh=not is_output_behind())
-        elif (now := time.monotonic()) >= self._next_line_at:
+            return
+        now = time.monotonic()
+        if now >= self._next_line_at:
             self._next_line_at = now + PLAIN_REPORT_EVERY_S
             self.say(plain_line(nodes, statuses, headline))
 
@@ -90,7 +92,7 @@ def view(
 
 
 def newest_round(statuses: Mapping[str, JsonObject]) -> str:
-    """The newest finished round that any node knows, in one sentence."""
+    """Describes the newest finished round that any node knows, in one sentence."""
     rounds = [status["rounds"][0] for status in statuses.values() if status["rounds"]]
     if not rounds:
         return "no merge yet"
@@ -115,11 +117,15 @@ def _row(node: NodeProcess, status: JsonObject | None) -> list[RenderableType]:
     state = _state(node, status)
     if status is None:
         return [node.name, state, *[Text("-", style="dim")] * len(_TEXT_COLUMNS), _page(node)]
-    learner, traffic = status["learner"], status["traffic"]
+    learner = status["learner"]
+    traffic = status["traffic"]
     synchronizer = status["synchronizer"]
-    leads = node.end is None and synchronizer is not None and synchronizer["is_self"]
+    is_synchronizer = node.end is None and synchronizer is not None and synchronizer["is_self"]
     return [
-        Text(f"{node.name} *" if leads else node.name, style="bold" if leads else ""),
+        Text(
+            f"{node.name} *" if is_synchronizer else node.name,
+            style="bold" if is_synchronizer else "",
+        ),
         state,
         str(learner["step"]),
         *_scores(status),
@@ -133,7 +139,9 @@ def _row(node: NodeProcess, status: JsonObject | None) -> list[RenderableType]:
 
 
 def _scores(status: JsonObject) -> tuple[str, str]:
-    learner, learning = status["learner"], status["learning"]
+    """Formats the two columns that show how well a node's model does, which depend on the task."""
+    learner = status["learner"]
+    learning = status["learning"]
     if _classifies(status):
         return _number(learner["loss"], 3), f"{learner['held_out_accuracy']:.1%}"
     if learning is None:

@@ -1,4 +1,5 @@
-"""Evaluates a demo's nodes, in a child process because it loads torch."""
+"""Exports and evaluates the model of a demo's nodes, in a child process because that loads
+torch."""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -30,9 +31,12 @@ if TYPE_CHECKING:
 _PROMPT = "In the beginning "
 _SAMPLE_TOKENS = 300
 _ANSWER_TOKENS = 100
-_TASKS, _PRETRAINED_TASKS = 128, 64
-"""The tasks on which an RL run is evaluated; a pretrained model is slower."""
+_TASKS = 128
+"""The number of tasks on which an RL run is evaluated."""
+_PRETRAINED_TASKS = 64
+"""The number of tasks for a pretrained model, which is slower."""
 _RANDOM_DIGITS_REWARD = 0.369
+"""The mean reward of random guesses in the environment `guess`, with four turns."""
 
 
 class Request(BaseModel, frozen=True):
@@ -40,32 +44,32 @@ class Request(BaseModel, frozen=True):
 
     bootstrap: Path
     nodes: dict[str, Path]
-    """Directories of the nodes to compare; the first one's model is exported and evaluated."""
+    """The directories of the nodes to compare, by name. The first node's model is exported."""
     checkpoint: Path
-    """Where to export to; what is there is replaced."""
+    """The folder to export to. An earlier checkpoint there is replaced."""
 
 
 class Findings(BaseModel, frozen=True):
     """The output of the child process."""
 
     loss_before: float | None = None
-    """Nats per byte or image of all that is held out, with the genesis weights; None in RL."""
+    """The held-out loss of the initial weights, in nats per byte or per image. None in RL."""
     loss_after: float | None = None
-    """The same, with the exported checkpoint."""
+    """The same loss for the trained model."""
     reward_before: float | None = None
-    """The mean reward on unseen prompts, with the genesis weights; None unless the task is rl."""
+    """The mean reward of the initial weights on unseen prompts. None except in RL."""
     reward_after: float | None = None
-    """The same, with the exported checkpoint."""
+    """The same reward for the trained model."""
     reward_by_chance: float | None = None
-    """That of answers drawn without reading, where the demo knows it."""
+    """The reward of answers that ignore the prompt, if the demo knows it."""
     reward_without_tools: float | None = None
-    """That of the best policy that calls no tool; None unless the task is agent."""
+    """The reward of the best policy that calls no tool. None unless the task is `agent`."""
     accuracy_before: float | None = None
-    """The held-out accuracy with the genesis weights; None unless the task is vision."""
+    """The held-out accuracy of the initial weights. None unless the task is `vision`."""
     accuracy_after: float | None = None
-    """The same, with the exported checkpoint."""
+    """The same accuracy for the trained model."""
     accuracy_by_chance: float | None = None
-    """That of always naming the largest class."""
+    """The accuracy of always choosing the largest class."""
     sample: str
     """Generated text, a whole trajectory in an RL run, or the classes of a held-out image."""
     checkpoint: str
@@ -89,24 +93,31 @@ async def evaluate(request: Request) -> Findings:
 
 
 def _evaluate_here(request: Request) -> Findings:
-    """Runs in the child process, and imports torch."""
+    """Does the work of `evaluate`, in the child process."""
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.export.checkpoint import newest_states
 
     signed = read_signed_spec(request.bootstrap)
     assert signed, "the bootstrap peer has run"
-    spec, fragments = signed.spec, fragments_of(signed.spec)
+    spec = signed.spec
+    fragments = fragments_of(signed.spec)
     states = {
         name: newest_states(spec, fragments, directory) for name, directory in request.nodes.items()
     }
     newest = next(iter(states.values()))
     task = open_task(spec, RunFiles.in_directory(request.bootstrap))
-    weights = genesis_anchors(request.bootstrap, spec), [state.anchor for state in newest]
+    initial_anchors = genesis_anchors(request.bootstrap, spec)
+    final_anchors = [state.anchor for state in newest]
     with replacing_checkpoint(request.checkpoint) as folder:
-        task.export(weights[1], folder)
-    models = (_model_with(task, anchors) for anchors in weights)
-    score = _accuracies if spec.traits.classifies_images else _losses
-    scores = _rewards(task, models) if spec.rl else score(task, models, request.checkpoint)
+        task.export(final_anchors, folder)
+    # This is a generator, so that the second model is loaded only when it is needed.
+    models = (_model_with(task, anchors) for anchors in (initial_anchors, final_anchors))
+    if spec.rl:
+        scores = _rewards(task, models)
+    elif spec.traits.classifies_images:
+        scores = _accuracies(task, models, request.checkpoint)
+    else:
+        scores = _losses(task, models, request.checkpoint)
     return Findings(
         **scores,
         checkpoint=str(request.checkpoint),
@@ -136,6 +147,8 @@ def _tokens_in_records(directory: Path, num_fragments: int) -> int:
 
 
 class _Scores(TypedDict, total=False):
+    """The fields of `Findings` that depend on the task."""
+
     loss_before: float
     loss_after: float
     reward_before: float
@@ -157,7 +170,7 @@ def _model_with(task: "Task", anchors: Sequence[Vector]) -> "Module":
 
 
 def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
-    """Returns each model's nats per byte on all held-out data, and a sample."""
+    """Returns the held-out loss before and after training, in nats per byte, and a sample."""
     from p2pdiloco_daemon.export.generate import Sampler
 
     before, after = (task.score(model, thorough=True) for model in models)
@@ -173,7 +186,8 @@ def _losses(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scor
 
 
 def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _Scores:
-    """Evaluates all held-out images, and leaves the first beside the checkpoint to try."""
+    """Evaluates on all held-out images, and saves the first in the checkpoint for the user to
+    try."""
     from PIL import Image
 
     from p2pdiloco.tasks.vision import VisionTask
@@ -181,7 +195,8 @@ def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _
 
     assert isinstance(task, VisionTask)
     before, after = (task.score(model, thorough=True) for model in models)
-    example, classifier = task.held_out[0], Classifier(checkpoint)
+    example = task.held_out[0]
+    classifier = Classifier(checkpoint)
     Image.fromarray(example.pixels).save(checkpoint / SAMPLE_IMAGE)
     answer = classifier.describe(checkpoint / SAMPLE_IMAGE)
     return _Scores(
@@ -210,6 +225,7 @@ def _rewards(task: "Task", models: "Iterable[Module]") -> _Scores:
 
 
 def _chance(spec: RunSpec) -> float | None:
+    """Returns the reward of guessing in this RL run, if it is one whose value we know."""
     assert spec.rl
     if orders.is_orders(spec):
         return orders.CHANCE_REWARD

@@ -1,8 +1,8 @@
-"""The task of `demo --task agent`: questions about orders, which two chained tool calls answer.
+"""The task of `demo --task agent`: questions about orders, which take two chained tool calls.
 
-The order names a customer and a product. The policy must look up the one that the question is
-about, and pick the right field. The demonstrations teach only how calls are written: none of them
-has such a question.
+An order names a customer and a product. The policy must look up whichever of them the question is
+about, and pick the right field. The demonstrations teach only how calls are written, since none of
+them has such a question.
 """
 
 import json
@@ -20,12 +20,16 @@ from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.demo import orders_tools
 from p2pdiloco_daemon.demo.orders_tools import FIELDS, WORDS, Shop
 
-CODE_FILE, PROMPTS_FILE, WARM_START = "tools.py", "prompts.jsonl", "warm-start"
+CODE_FILE = "tools.py"
+PROMPTS_FILE = "prompts.jsonl"
+WARM_START = "warm-start"
 SEQUENCE_LENGTH = 256
 LEARNING_RATE = 1.2e-3
-"""Above that of new runs, so that a CPU shows the result within minutes."""
-DEMONSTRATED_ORDERS, ASKED_ORDERS = range(1000, 2000), range(2000, 10_000)
-"""Each asked order is one row, so those that the run holds out occur nowhere in training."""
+"""The learning rate is above the default, so that a CPU shows the result within minutes."""
+DEMONSTRATED_ORDERS = range(1000, 2000)
+"""The order numbers from which the demonstrations are drawn."""
+ASKED_ORDERS = range(2000, 10_000)
+"""The order numbers in the prompts. Each is in one row, so held-out orders are never trained on."""
 
 QUESTIONS = {
     "city": "In which city is the customer of order {}?",
@@ -42,17 +46,21 @@ _OPEN_REQUESTS = (
 )
 
 TOOLLESS_REWARD = 1 / len(WORDS["city"].split())
-"""That of the best policy that calls no tool: a field's values are equally likely, and as many in
-each field."""
+"""The reward of the best policy that calls no tool.
+
+Every field has the same number of values, and they are equally likely.
+"""
 CHANCE_REWARD = TOOLLESS_REWARD / len(QUESTIONS)
-"""That of naming any value of any field."""
+"""The reward of naming a random value of a random field."""
 UNGUIDED_REWARD = 1 / len(QUESTIONS)
-"""That of the best policy that uses the tools but ignores what is asked, as the demonstrations."""
+"""The best reward when using the tools but ignoring the question, as the demonstrations do."""
 
 
 def orders_draft() -> RunSpec:
-    """The model is the folder WARM_START, beside the spec. Many small groups put every kind of
-    question into each step."""
+    """Returns the draft spec, whose model is the folder WARM_START beside it.
+
+    It uses many small groups, so that each step has every kind of question.
+    """
     draft = fine_tuning("demo", WARM_START, DataSpec(), AdapterSpec(), SEQUENCE_LENGTH)
     files = {"code": CODE_FILE, "prompts": PROMPTS_FILE}
     draft = for_rl(draft, **files, num_groups=12, group_size=4, turns_max=3, answer_tokens_max=20)
@@ -60,10 +68,12 @@ def orders_draft() -> RunSpec:
 
 
 def is_orders(run: RunSpec) -> bool:
+    """Whether the run uses this task's code."""
     return run.code_digest == sha256_of(Path(orders_tools.__file__))
 
 
 def write_orders_task(folder: Path) -> None:
+    """Writes the task's code and prompts into the folder."""
     shutil.copyfile(orders_tools.__file__, folder / CODE_FILE)
     with (folder / PROMPTS_FILE).open("w") as file:
         file.writelines(f"{json.dumps(row)}\n" for row in questions())
@@ -79,7 +89,8 @@ def questions() -> Iterator[dict[str, JsonValue]]:
 
 def demonstrations(count: int) -> Iterator[list[Message]]:
     """Yields chats that answer an open request with any one fact. The fields take turns."""
-    rng, shop = random.Random(0), Shop()
+    rng = random.Random(0)
+    shop = Shop()
     paths = [(table, field) for table, fields in FIELDS.items() for field in fields]
     for index, order in enumerate(rng.sample(DEMONSTRATED_ORDERS, count)):
         table, field = paths[index % len(paths)]
@@ -93,6 +104,7 @@ def demonstrations(count: int) -> Iterator[list[Message]]:
 
 
 def _exchange(shop: Shop, tool: str, arguments: dict[str, JsonValue]) -> list[Message]:
+    """Returns a call of the tool and the tool's reply, as two messages."""
     call: JsonValue = {"type": "function", "function": {"name": tool, "arguments": arguments}}
     return [
         {"role": "assistant", "content": "", "tool_calls": [call]},

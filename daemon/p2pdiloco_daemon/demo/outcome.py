@@ -13,19 +13,19 @@ class NodeOutcome:
 
     name: str
     status: JsonObject
-    """The last one read."""
+    """The last status that was read from the node."""
     end: str | None
-    """Its crash or kill, in words; None if it lived to the end."""
+    """How the node crashed or was killed, or None if it lived to the end."""
     settled: bool
-    """Whether all living nodes came to rest before they were stopped."""
+    """Whether all living nodes had finished their merges before they were stopped."""
 
 
 APART_MAX = 0.5
-"""Gossiping nodes differ by design. Beyond this share of the parameters' norm they diverged."""
+"""Gossiping nodes differ by design, but beyond this share of the weights' norm they diverged."""
 
 
 def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
-    """The demo's JSON object."""
+    """Returns the demo's outcome as a JSON object."""
     tokens = add_ledgers(nodes)
     first_merges = [node.status["first_merge_s"] for node in nodes]
     return {
@@ -67,13 +67,13 @@ def ledger_adds_up(nodes: Sequence[NodeOutcome]) -> bool:
 
 
 def add_ledgers(nodes: Sequence[NodeOutcome]) -> JsonObject:
-    """The nodes' ledgers in one; rejected and lost are totals."""
+    """Sums the nodes' token ledgers, with one total each for rejected and for lost tokens."""
     ledgers = [_closed_ledger(node) for node in nodes]
     return {name: sum(ledger[name] for ledger in ledgers) for name in ledgers[0]}
 
 
 def _closed_ledger(node: NodeOutcome) -> dict[str, int]:
-    """The node's ledger in totals; what a dead node had pending is lost."""
+    """Returns the node's ledger as totals. A dead node's pending tokens count as lost."""
     tokens = node.status["tokens"]
     ledger = {
         "processed": int(tokens["processed"]),
@@ -93,11 +93,13 @@ def _adds_up(ledger: Mapping[str, int]) -> bool:
 
 
 def _lineage_length(status: JsonObject) -> int:
+    """Returns the number of merges in the node's model, over all fragments."""
     return sum(int(fragment["version"]) for fragment in status["fragments"])
 
 
 def _node_summary(node: NodeOutcome) -> JsonObject:
-    learner, status = node.status["learner"], node.status
+    learner = node.status["learner"]
+    status = node.status
     return {
         "name": node.name,
         "peer_id": status["peer_id"],

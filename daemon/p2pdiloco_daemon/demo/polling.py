@@ -11,12 +11,12 @@ from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 
 _READ_TIMEOUT = aiohttp.ClientTimeout(total=2)
-"""A page answers from memory; a node that takes longer is shown with its last status."""
+"""A page answers from memory, so this is ample. A slower node is shown with its last status."""
 _AT_REST = ("settled", "finished")
 
 
 class StatusReader:
-    """Keeps the newest status of each node, by name; a node that died keeps its last one."""
+    """Keeps the newest status of each node, by name. A node that has died keeps its last one."""
 
     def __init__(self, session: aiohttp.ClientSession, nodes: Sequence[NodeProcess]) -> None:
         self.latest: dict[str, JsonObject] = {}
@@ -31,7 +31,7 @@ class StatusReader:
         await self._for_each_living(self._settle)
 
     def settled(self) -> bool:
-        """Whether all living nodes rest on the same, newest version of every fragment."""
+        """Whether all living nodes are at rest, and agree on the version of every fragment."""
         living = self._living()
         heads = [_heads(status) for status in living if status and status["state"] in _AT_REST]
         return len(heads) == len(living) and all(head == heads[0] for head in heads)
@@ -58,7 +58,8 @@ class StatusReader:
                     self.latest[node.name] = await response.json()
 
     async def _settle(self, node: NodeProcess) -> None:
-        url, headers = _url(node, "settle"), {ACTION_HEADER: "1"}
+        url = _url(node, "settle")
+        headers = {ACTION_HEADER: "1"}
         with suppress(aiohttp.ClientError, TimeoutError):  # the verdict reports it as unsettled
             async with self._session.post(url, headers=headers, timeout=_READ_TIMEOUT):
                 pass

@@ -23,8 +23,11 @@ from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 
 BOOTSTRAP_TIMEOUT_S = 600.0
-"""Importing torch, making the first weights and starting a host take 10 s; on a machine with six
-times more to do than cores, and from a cold disk, over two minutes."""
+"""The longest wait for the bootstrap peer's invite.
+
+Importing torch, making the initial weights and starting a host take 10 s. From a cold disk, on a
+machine with six busy processes per core, they take over two minutes.
+"""
 
 STOP_TIMEOUT_S = 10.0
 """The time that a node has to leave before it is killed."""
@@ -32,7 +35,7 @@ STOP_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class NodeProcess:
-    """A node; its directory is named as the node."""
+    """A running or ended node of the demo, which is named after its directory."""
 
     directory: Path
     port: int
@@ -54,7 +57,7 @@ class NodeProcess:
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """Where processes run and are reached: this machine's loopback, unless said otherwise."""
+    """Where the processes run and how they are reached. The default is this machine's loopback."""
 
     listen: str = "127.0.0.1"
     prefix: tuple[str, ...] = ()
@@ -62,7 +65,7 @@ class Home:
     forkserver: Forkserver | None = None
     """A forkserver that has preloaded `COMMANDS`. Without one, commands are executed."""
     network: Path | None = None
-    """The namespace that a forked process enters."""
+    """The network namespace that a forked process enters."""
 
 
 HERE = Home()
@@ -100,7 +103,8 @@ async def start_node(
 ) -> NodeProcess:
     """Starts one `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
-    arguments = ["join", invite, *where, "--threads", "1", *options]  # they share this machine
+    # Each node gets one thread, because they all share this machine.
+    arguments = ["join", invite, *where, "--threads", "1", *options]
     process = await _start(arguments, directory.with_suffix(".log"), home)
     return NodeProcess(directory, port, process)
 

@@ -1,4 +1,4 @@
-"""Runs a demo from the first process to the verdict."""
+"""Runs a demo, from starting the first process to returning its outcome."""
 
 import asyncio
 import contextlib
@@ -25,27 +25,31 @@ SETTLE_TIMEOUT_S = 60.0
 """The time for open rounds to end and reach every node after training, even on a busy machine."""
 
 _STAY = ("--stay",)
-"""The verdict needs each node's last status, also if the run ends by itself."""
+"""Keeps the nodes up if the run ends by itself, since the outcome needs their last status."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
     spec_file: Path
-    """The owner's key is beside it."""
+    """The run's TOML file. The owner's key is beside it."""
     directory: Path
-    """It holds the bootstrap peer, the nodes and their logs."""
+    """The directory for the bootstrap peer, the nodes and their logs."""
     checkpoint: Path
-    """The exported model; replaced."""
+    """The folder for the exported model. An earlier checkpoint there is replaced."""
     num_nodes: int
     first_port: int
     minutes: float | None
+    """How long to train, or None to train until Ctrl-C or the run's end."""
     home: Home
     device: str = "auto"
 
 
 class StopRequests:
-    """Counts signals: the first stops training, the second skips settling, the third cancels. Later
-    ones are ignored, so that they do not interrupt the cleanup."""
+    """Escalates with each stop signal.
+
+    The first stops the training, the second skips the settling, and the third cancels the demo.
+    Later signals are ignored, so that they do not interrupt the cleanup.
+    """
 
     def __init__(self, cancel: Callable[[], object]) -> None:
         self.stop = asyncio.Event()
@@ -66,12 +70,16 @@ class StopRequests:
 
 
 async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
-    """The demo's JSON object; UserError if no node came up, CancelledError if none had time to."""
+    """Runs the demo, and returns its outcome as a JSON object.
+
+    Raises UserError if no node has started, or CancelledError if a stop signal came before any
+    could.
+    """
     display.say("starting the bootstrap peer and making the first weights ...")
     task = asyncio.current_task()
     assert task
     requests = StopRequests(task.cancel)
-    requests.hurry.set()  # nothing is trained yet: the first one drops everything
+    requests.hurry.set()  # Nothing is trained yet, so the first signal cancels the demo.
     with calling_on_signals(requests.add):
         outcomes = await _train(options, display, requests)
         if not outcomes:
@@ -79,12 +87,12 @@ async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
                 raise asyncio.CancelledError
             raise UserError(f"no node came up; {_last_log_line(options.directory)}")
         display.say("evaluating what came out ...")
-        requests.hurry.set()  # nothing to hurry from here on: the next one drops the evaluation
+        requests.hurry.set()  # Training is over, so the next signal cancels the evaluation.
         return result(await evaluate(_request(options, outcomes)), outcomes)
 
 
 def _request(options: DemoOptions, outcomes: Sequence[NodeOutcome]) -> Request:
-    """Asks to evaluate the living nodes, or else the first one."""
+    """Returns the request to evaluate the living nodes, or the first node if all have died."""
     living = [outcome.name for outcome in outcomes if outcome.end is None]
     return Request(
         bootstrap=options.directory / "bootstrap",
@@ -96,7 +104,7 @@ def _request(options: DemoOptions, outcomes: Sequence[NodeOutcome]) -> Request:
 async def _train(
     options: DemoOptions, display: Display, requests: StopRequests
 ) -> list[NodeOutcome]:
-    """Runs the processes until the end; the outcome of each node that ever had the model."""
+    """Runs the processes to the end, and returns the outcome of each node that has the model."""
     directory = options.directory
     bootstrap = bootstrap_peer(
         options.spec_file, directory / "bootstrap", directory / "bootstrap.log", options.home
@@ -126,11 +134,12 @@ def has_model(status: JsonObject) -> bool:
 
 @contextlib.asynccontextmanager
 async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodeProcess]]:
-    """The nodes, started at once with an invite each, and all ended afterwards."""
+    """Starts the nodes, each with its own invite, and stops them all when the block ends."""
     nodes: list[NodeProcess] = []
     signed = await asyncio.to_thread(read_signed_spec, options.directory / "bootstrap")
     assert signed, "the bootstrap peer has started"
-    files, digest = OwnerFiles(options.directory / "bootstrap", signed), signed.spec.code_digest
+    files = OwnerFiles(options.directory / "bootstrap", signed)
+    digest = signed.spec.code_digest
     consent = ("--allow-code", digest) if digest else ()  # the user is the run's owner
     try:
         for index in range(options.num_nodes):
@@ -151,8 +160,10 @@ async def _watch(
     minutes: float | None,
     display: Display,
 ) -> None:
-    """Shows the nodes once a second until the time is up, somebody asks to stop, the run is
-    finished, or all ended."""
+    """Shows the nodes once a second, until training is to stop.
+
+    That is when the time is up, a stop is requested, the run is finished, or all nodes have ended.
+    """
     started = time.monotonic()
     with display.watching():
         while not requests.stop.is_set() and any(node.end is None for node in nodes):
@@ -167,8 +178,10 @@ async def _watch(
 
 
 async def _settle(reader: StatusReader, requests: StopRequests) -> bool:
-    """Returns whether all living nodes settled on the same versions in time. The request is
-    repeated, because a busy node may have missed it."""
+    """Asks the nodes to settle, and returns whether all living ones agreed in time.
+
+    The request is repeated, because a busy node may have missed it.
+    """
     now = asyncio.get_running_loop().time
     deadline = now() + SETTLE_TIMEOUT_S
     while True:

@@ -18,10 +18,11 @@ from p2pdiloco_daemon.system.signals import interruptible
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-NUM_STEPS, BATCH_SIZE = 20, 4
+NUM_STEPS = 20
+BATCH_SIZE = 4
 NUM_DEMONSTRATIONS = NUM_STEPS * BATCH_SIZE
 LEARNING_RATE = 2e-3
-"""At the first step; it falls linearly to 0."""
+"""The learning rate at the first step. It falls linearly to 0."""
 
 CHAT_TEMPLATE = """\
 {% set start = bos_token or "" %}
@@ -46,21 +47,26 @@ Tools:{% for tool in tools | map(attribute="function") | sort(attribute="name") 
 {{ start }}assistant
 {% endif %}
 """
-"""SmolLM2's turns, with tools, which its own template ignores. A call is `@name {arguments}`: JSON
-schemas and tags would triple the tokens of an episode."""
+"""SmolLM2's chat format, extended by tools, which its own template ignores.
+
+A call is written as `@name {arguments}`, since JSON schemas and tags would triple an episode's
+tokens.
+"""
 
 
 class WarmStart(BaseModel, frozen=True):
+    """What the child process is asked to do."""
+
     checkpoint: str
     folder: Path
-    """It gets the tuned checkpoint, with CHAT_TEMPLATE."""
+    """The folder that receives the tuned checkpoint, with CHAT_TEMPLATE."""
 
 
 WARM_UP = ChildFunction("p2pdiloco_daemon.demo.warm_start", WarmStart, NoneType, NoneType)
 
 
 def write_warm_start(checkpoint: str, folder: Path) -> None:
-    """Raises UserError."""
+    """Tunes the checkpoint on the demonstrations, and saves it. Raises UserError if that fails."""
     try:
         with interruptible():
             asyncio.run(call_in_child(WARM_UP, WarmStart(checkpoint=checkpoint, folder=folder)))
@@ -69,13 +75,14 @@ def write_warm_start(checkpoint: str, folder: Path) -> None:
 
 
 def _write_here(request: WarmStart) -> None:
-    """Runs in the child process, and imports torch."""
+    """Does the work of `write_warm_start`, in the child process."""
     from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
     from p2pdiloco.learn.mixed_precision import bf16_is_faster
     from p2pdiloco.models.adapters import add_adapter
     from p2pdiloco.models.checkpoint import load_checkpoint
 
-    tokenizer, model = load_tokenizer(request.checkpoint), load_checkpoint(request.checkpoint)
+    tokenizer = load_tokenizer(request.checkpoint)
+    model = load_checkpoint(request.checkpoint)
     tokenizer.chat_template = CHAT_TEMPLATE
     in_bf16 = bf16_is_faster(model.num_parameters(), "cpu", time.process_time)
     adapted = add_adapter(model, AdapterSpec(), seed=0)
@@ -85,7 +92,7 @@ def _write_here(request: WarmStart) -> None:
 
 
 def _imitate(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", in_bf16: bool) -> None:
-    """Trains on the assistant's turns of the demonstrations, each once."""
+    """Trains for one epoch on the assistant's turns of the demonstrations."""
     import torch
     from torch.nn.utils.rnn import pad_sequence
 

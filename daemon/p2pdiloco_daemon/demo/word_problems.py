@@ -5,20 +5,22 @@ import random
 from pathlib import Path
 
 SAMPLE_QUESTION = "A baker has 14 plums and sells 6. How many plums are left?"
-"""No generated problem is about plums."""
+"""The question that the trained model is asked. No generated problem is about plums."""
 
 _PEOPLE = ("baker", "farmer", "teacher", "sailor", "painter", "gardener")
 _THINGS = ("apples", "pencils", "stamps", "eggs", "books", "candles", "marbles")
 
 
 def write_word_problems(path: Path, count: int = 600) -> None:
-    """Writes JSON Lines with the columns question and answer, always the same."""
+    """Writes the same problems every time, as JSON Lines with the columns question and answer."""
     rng = random.Random(0)
     path.write_text("".join(json.dumps(_problem(rng)) + "\n" for _ in range(count)))
 
 
 def _problem(rng: random.Random) -> dict[str, str]:
-    things, a, b = rng.choice(_THINGS), rng.randint(10, 30), rng.randint(2, 9)
+    things = rng.choice(_THINGS)
+    a = rng.randint(10, 30)
+    b = rng.randint(2, 9)
     problem, sign, result = rng.choice(
         [
             (f"{a} {things} and buys {b} more. How many {things} are there now?", "+", a + b),
