@@ -1,4 +1,4 @@
-"""Multiaddrs as text and as the bytes that p2pd takes.
+"""Converts multiaddrs between text and the bytes that p2pd takes, and classifies them.
 
 hivemind's own Multiaddr writes the peer id inside an address as a CID, which p2pd refuses in
 `/p2p/RELAY/p2p-circuit` ("length greater than remaining number of bytes"); here it is the raw
@@ -19,8 +19,10 @@ with warnings.catch_warnings():
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 ADDRESS_LENGTH_MAX = 512
-"""The longest address, in characters or bytes. One with a DNS name and two peer ids has 400;
-parsing is quadratic."""
+"""The longest address, in characters or bytes, since parsing takes quadratic time.
+
+An address with a DNS name and two peer ids has 400 characters.
+"""
 
 _P2P_CODE = bytes((0xA5, 0x03))
 _CIRCUIT_CODE = bytes((0xA2, 0x02))
@@ -29,7 +31,7 @@ _TUNNEL = "/tunnel"
 
 
 def split_peer(address: str) -> tuple[str, str]:
-    """`/ip4/.../tcp/.../p2p/PEER` -> (transport part, PEER); UserError for anything else."""
+    """Splits `/ip4/.../tcp/.../p2p/PEER` into transport and PEER. Raises UserError otherwise."""
     transport, found, peer = address.rpartition("/p2p/")
     if not found or public_key_of(peer) is None:
         raise UserError(
@@ -41,7 +43,7 @@ def split_peer(address: str) -> tuple[str, str]:
 
 
 def encode(transport: str) -> bytes:
-    """The transport part of an address in binary; UserError where it is malformed."""
+    """Returns the transport part of an address in binary. Raises UserError if it is malformed."""
     if len(transport) > ADDRESS_LENGTH_MAX:
         raise UserError(
             f"an address has at most {ADDRESS_LENGTH_MAX} characters, got {len(transport)}"
@@ -69,7 +71,7 @@ def decode(encoded: bytes) -> str | None:
         return decode_circuit(relay)
     try:
         return str(Multiaddr(encoded))
-    except (ValueError, LookupError, TypeError, OverflowError):  # all that garbage can bring about
+    except (ValueError, LookupError, TypeError, OverflowError):  # Garbage can raise any of these.
         return None
 
 
@@ -86,9 +88,9 @@ def through(relay_address: str, relay: str) -> str:
 
 
 def tunnelled(relay: str | None) -> str:
-    """Returns what stands for the address of a tunnelled connection. It cannot be dialed.
+    """Returns a placeholder address for a tunnelled connection, which cannot be dialed.
 
-    A relayed one has the form of a circuit, with the relay's URL or peer id.
+    For a relayed connection it has the form of a circuit, with the relay's URL or peer id.
     """
     return _TUNNEL if relay is None else through(_TUNNEL, relay)
 
@@ -111,7 +113,8 @@ def relay_of(address: str) -> tuple[str, str] | None:
 
 def relays_in(addresses: Iterable[str]) -> tuple[str, ...]:
     """Returns the relays through which these addresses lead: peer ids, or a tunnel's URLs."""
-    return tuple(sorted({found[1] for address in addresses if (found := relay_of(address))}))
+    relayed = filter(None, map(relay_of, addresses))
+    return tuple(sorted({relay for _, relay in relayed}))
 
 
 def is_relayed(address: str) -> bool:
@@ -129,7 +132,7 @@ def only_relayed(connections: Mapping[str, Sequence[str]]) -> dict[str, Sequence
 
 
 def is_public(address: str) -> bool:
-    """Whether an address can be dialed from anywhere, if nothing is in between."""
+    """Whether an address can be dialed from anywhere, unless a firewall is in the way."""
     ip = ip_of(address)
     return ip is not None and ip.is_global and not is_relayed(address)
 
@@ -140,7 +143,7 @@ def is_loopback(address: str) -> bool:
 
 
 def listen_address(host: str, port: int) -> str:
-    """The multiaddr to listen on; UserError where `host` is no IP address."""
+    """Returns the multiaddr to listen on. Raises UserError if `host` is not an IP address."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -151,7 +154,7 @@ def listen_address(host: str, port: int) -> str:
 
 
 def listen_addresses(host: str, port: int) -> tuple[str, ...]:
-    """Like `listen_address`, but either wildcard stands for both families."""
+    """Returns the multiaddrs to listen on. Either wildcard host stands for both IPv4 and IPv6."""
     address = listen_address(host, port)
     if not ipaddress.ip_address(host).is_unspecified:
         return (address,)
@@ -163,5 +166,5 @@ def ip_of(address: str) -> IpAddress | None:
     _, protocol, host, *_ = [*address.split("/"), "", ""]
     try:
         return ipaddress.ip_address(host) if protocol in ("ip4", "ip6") else None
-    except ValueError:  # others write what they like into their records
+    except ValueError:  # Other peers can write anything into their records.
         return None

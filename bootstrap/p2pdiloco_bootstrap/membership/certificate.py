@@ -4,10 +4,10 @@
     the invite signs   a credential:        run, the joiner's peer id
     a member signs     a countersignature:  run, that credential, the time of admission
 
-A certificate is public. It is of use only to the peer that it names, since libp2p's handshake
-proves a peer id. The countersignature lets membership outlive the invite. It counts only if its
-signer is a member, so a certificate is chained to the signer's, up to one that the owner has
-countersigned. This file checks signatures; `gate.py` adds expiry and revocation.
+A certificate is public. Only the peer that it names can use it, since libp2p's handshake proves a
+peer's id. The countersignature lets a membership outlive the invite. It counts only if its signer,
+the *sponsor*, is a member, so each certificate is chained to the sponsor's, up to one that the
+owner has countersigned. This file checks signatures, and `gate.py` adds expiry and revocation.
 """
 
 import enum
@@ -33,10 +33,13 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 
 LINKS_MAX = 8
-"""A chain grows only while newcomers cannot reach the bootstrap peer, which shortens it to two."""
+"""The longest chain.
+
+A chain grows only while newcomers cannot reach the bootstrap peer, which shortens it to two links.
+"""
 
 CERTIFICATE_BYTES_MAX = 3072
-"""A link has 340 bytes."""
+"""The largest packed certificate. A link has 340 bytes, so the longest chain fits."""
 
 
 class Refusal(enum.Enum):
@@ -53,25 +56,34 @@ class Refusal(enum.Enum):
 
 
 class CertificateError(PeerError):
+    """A certificate is not valid, for the reason in `refusal`."""
+
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(refusal.value)
         self.refusal = refusal
 
 
 class Countersignature(NamedTuple):
+    """A sponsor's statement that it admitted the holder at this time."""
+
     admitted_at: Time
     signature: Signature
 
 
 class ChainLink(NamedTuple):
+    """One peer's credential in a chain."""
+
     credential: Credential
     countersignature: Countersignature | None = None
-    """By the peer of the next link; in the last link, by the owner."""
+    """The signature of the next link's peer, or of the owner in the last link."""
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """The first link is the holder's. Only a chain of one link may lack its countersignature."""
+    """A chain of links from the holder, who comes first, towards the owner.
+
+    Only a chain of one link may lack its countersignature.
+    """
 
     run_id: Annotated[str, Field(max_length=64)]
     links: Annotated[tuple[ChainLink, ...], Field(min_length=1, max_length=LINKS_MAX)]
@@ -98,7 +110,7 @@ class Certificate:
         return Countersignature(admitted_at, sponsor.sign(signed))
 
     def extended(self, countersignature: Countersignature, sponsor: "Certificate") -> "Certificate":
-        """Returns the holder's certificate with a countersignature of `sponsor`'s holder."""
+        """Returns this certificate with the countersignature, chained to its sponsor's."""
         return Certificate(
             self.run_id, (ChainLink(self.credential, countersignature), *sponsor.links)
         )
@@ -118,13 +130,14 @@ def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> 
 
 
 def first_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
-    """The owner's key acts as both invite and sponsor."""
+    """Returns the bootstrap peer's certificate, in which the owner is both invite and sponsor."""
     own = make_certificate(run_id, make_grant(owner, run_id, owner.public_key, NEVER), owner, peer)
     return Certificate(run_id, (ChainLink(own.credential, own.countersign(owner, 0)),))
 
 
 def unpack_certificate(data: bytes) -> Certificate:
-    """Checks shape and bounds only. Raises CertificateError."""
+    """Parses a certificate without checking its signatures. Raises CertificateError if
+    malformed."""
     if len(data) > CERTIFICATE_BYTES_MAX:
         raise CertificateError(Refusal.MALFORMED)
     try:
@@ -134,8 +147,10 @@ def unpack_certificate(data: bytes) -> Certificate:
 
 
 def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: str) -> None:
-    """Raises CertificateError unless it is `peer`'s, for this run, and every signature is right.
-    `owner` is a public key in hex."""
+    """Raises CertificateError unless the certificate is `peer`'s, for this run, and validly signed.
+
+    `owner` is the owner's public key in hex.
+    """
     if certificate.run_id != run_id:
         raise CertificateError(Refusal.OTHER_RUN)
     if certificate.credential.peer != peer:
@@ -152,7 +167,8 @@ def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: s
 
 
 def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | None) -> bool:
-    """Verifies a link's countersignature: the `sponsor`'s, or without one the owner's."""
+    """Whether `sponsor`, or the owner if that is None, signed the link before its invite
+    expired."""
     if link.countersignature is None:
         return False
     admitted_at, signature = link.countersignature

@@ -1,8 +1,8 @@
-"""Admission control for the peers of a members-only run.
+"""Decides which peers are admitted to a members-only run.
 
-`libp2p/handshake.py` carries its messages. Two peers each send a `Hello` with their certificate,
-and a `Verdict` on the other's. A certificate is verified once; expiry and revocation are looked at
-again for every request.
+Two peers each send a `Hello` with their certificate, and a `Verdict` on the other's.
+`libp2p/handshake.py` carries these messages. A certificate's signatures are verified once, but
+expiry and revocation are checked again for every request.
 """
 
 import time
@@ -39,38 +39,47 @@ from p2pdiloco_bootstrap.membership.visits import Visits
 
 HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 128
 ORDERS_BYTES_MAX = 128 * 1024
-"""The most bytes of missing orders in a verdict: some hundred usual orders. Heartbeats bring the
-rest."""
+"""The most bytes of missing orders in a verdict, which is a few hundred usual orders.
+
+Any further orders arrive through the heartbeats.
+"""
 VERDICT_BYTES_MAX = ORDERS_BYTES_MAX + 1024
 
 CERTIFICATES_KEPT = 2 * MEMBERS_MAX
-"""A member whose certificate was dropped is just asked for it again."""
+"""The most certificates that are kept. A member whose certificate was dropped is asked again."""
 STRANGERS_COUNTED = 256
 """Refusals are counted by peer for members and for this many others."""
 
 _UNSPONSORED = LINKS_MAX + 1
+"""The chain length that stands for a certificate without a valid sponsor. Any chain is shorter."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
+    """The first message of a handshake, with the sender's packed certificate."""
+
     certificate: bytes
     orders: tuple[Count, Count]
-    """The length and checksum of the sender's log."""
+    """The length and checksum of the sender's log of orders."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The answer to a `Hello`. A member gets the orders that it lacks, so that even a node that is
-    still fetching files knows who is revoked. A revoked peer gets the one order that says so."""
+    """The answer to a `Hello`.
+
+    A member gets the orders that it lacks, so that even a node that is still fetching files knows
+    who is revoked. A revoked peer gets only the order that revokes it.
+    """
 
     refusal: Sentence | None = None
     countersignature: Countersignature | None = None
     orders: Annotated[tuple[Order, ...], Field(max_length=ORDERS_MAX)] = ()
 
 
-HELLO, VERDICT = TypeAdapter(Hello), TypeAdapter(Verdict)
+HELLO = TypeAdapter(Hello)
+VERDICT = TypeAdapter(Verdict)
 
 
 def pack(kind: TypeAdapter[T], message: T) -> bytes:
@@ -85,8 +94,10 @@ def unpack(kind: TypeAdapter[T], data: bytes) -> T:
 
 
 class Gate:
-    """Admits or refuses peers. `certificate` is our own, and `owner` a public key in hex. It
-    outlives a restart of p2pd."""
+    """Admits or refuses peers. A gate outlives a restart of p2pd.
+
+    `certificate` is our own, and `owner` is the owner's public key in hex.
+    """
 
     def __init__(
         self,
@@ -100,14 +111,18 @@ class Gate:
         self.certificates: OrderedDict[str, Certificate] = OrderedDict()
         """The verified certificates of the peers that were admitted, even if revoked since."""
         self.refusals: Counter[str] = Counter()
-        """The requests that were refused, by reason."""
+        """The number of refused requests, by reason."""
         self.refusals_by_peer: Counter[str] = Counter()
         self.complaint: str | None = None
         """Why a member refused us in the last handshake, if it did."""
         self.on_orders: Callable[[Sequence[Order]], None] = self._add_orders
-        """Callback for received orders, which are unverified. The log's owner overrides it."""
+        """Receives the unverified orders of a verdict. Whoever owns the log may replace this
+        callback."""
         self.visits = Visits(self._judge_visitor, clock)
-        self._identity, self._owner, self._orders, self._clock = identity, owner, orders, clock
+        self._identity = identity
+        self._owner = owner
+        self._orders = orders
+        self._clock = clock
         self._verified = lru_cache(CERTIFICATES_KEPT)(self._verify)
 
     def admits(self, peer: str) -> bool:
@@ -120,7 +135,7 @@ class Gate:
         return certificate.credential if certificate else None
 
     def refusal_of(self, certificate: Certificate) -> Refusal | None:
-        """Says why a verified certificate is not valid now."""
+        """Returns why a verified certificate is not valid now, or None if it is valid."""
         peer, grant, _ = certificate.credential
         if self._orders.revocation_of(peer):
             return Refusal.REVOKED
@@ -139,20 +154,20 @@ class Gate:
             by_peer[peer] += 1
 
     def would_sponsor_us(self, peer: str) -> bool:
-        """Whether a handshake with this member would improve our certificate."""
+        """Whether this member's countersignature would give us a shorter chain."""
         theirs = self.certificates.get(peer)
         return theirs is not None and self._improves(theirs, self.certificate)
 
     # ---------------------------------------------------------------- DHT records
 
     def record_proof(self) -> bytes:
-        """Returns our credential alone, for which a DHT record has room."""
+        """Returns our certificate without its chain, which is small enough for a DHT record."""
         return Certificate(
             self.certificate.run_id, (ChainLink(self.certificate.credential),)
         ).pack()
 
     def accepts_record(self, peer: str, proof: object) -> bool:
-        """Whether a record is of a peer that was invited and is not revoked."""
+        """Whether the proof in a DHT record shows that its peer was invited and is not revoked."""
         if not isinstance(proof, bytes):
             return False
         try:
@@ -166,12 +181,14 @@ class Gate:
         return Hello(self.certificate.pack(), (len(self._orders.orders), self._orders.checksum))
 
     def judge(self, peer: str, hello: Hello) -> tuple[Refusal | None, Verdict]:
-        """Admits the authenticated `peer`, or says why not. Returns the answer to it as well."""
+        """Admits or refuses the authenticated `peer`. Returns any refusal, and the verdict to
+        send."""
         try:
             certificate = self._verified(peer, hello.certificate)
         except CertificateError as error:
             return error.refusal, Verdict(error.refusal.value)
-        if refusal := self.refusal_of(certificate):
+        refusal = self.refusal_of(certificate)
+        if refusal:
             order = self._orders.revocation_of(peer, certificate.invite)
             return refusal, Verdict(refusal.value, orders=(order,) if order else ())
         self.certificates[peer] = certificate
@@ -181,7 +198,7 @@ class Gate:
         return None, Verdict(None, self._countersign(certificate), self._missing(*hello.orders))
 
     def take_verdict(self, peer: str, verdict: Verdict) -> None:
-        """Takes the answer of a member that we have just admitted."""
+        """Handles the verdict on our own certificate, from a member that we have just admitted."""
         self.complaint = (
             verdict.refusal and f"{short_id(peer)} refuses this node: {verdict.refusal}"
         )
@@ -204,18 +221,23 @@ class Gate:
         return certificate
 
     def _chain_length(self, certificate: Certificate) -> int:
-        """Returns a chain's length. A chain with a revoked sponsor, who could backdate an
-        admission, counts as unsponsored."""
+        """Returns the length of a certificate's chain, or `_UNSPONSORED`.
+
+        A chain with a revoked sponsor counts as unsponsored, since that sponsor could backdate an
+        admission.
+        """
         sponsors = (link.credential for link in certificate.links[1:])
         is_broken = any(self._orders.revocation_of(s.peer, s.grant.invite) for s in sponsors)
         is_whole = certificate.admitted_at is not None and not is_broken
         return len(certificate.links) if is_whole else _UNSPONSORED
 
     def _improves(self, sponsor: Certificate, holder: Certificate) -> bool:
+        """Whether the sponsor is valid, and chaining to it would shorten the holder's chain."""
         is_shorter = self._chain_length(sponsor) + 1 < self._chain_length(holder)
         return is_shorter and self.refusal_of(sponsor) is None
 
     def _countersign(self, certificate: Certificate) -> Countersignature | None:
+        """Countersigns the certificate if that would shorten its chain."""
         if not self._improves(self.certificate, certificate):
             return None
         return certificate.countersign(
@@ -223,6 +245,7 @@ class Gate:
         )
 
     def _missing(self, length: int, checksum: int) -> tuple[Order, ...]:
+        """Returns the orders that a peer with this log lacks, as many as fit into a verdict."""
         missing = self._orders.after(length, checksum)
         if missing is None:
             missing = self._orders.orders if length <= len(self._orders.orders) else ()
@@ -230,6 +253,6 @@ class Gate:
         return tuple(o for o, size in zip(missing, sizes, strict=True) if size <= ORDERS_BYTES_MAX)
 
     def _add_orders(self, orders: Sequence[Order]) -> None:
-        with suppress(PeerError):  # a false order counts as little as one that was never sent
+        with suppress(PeerError):  # A forged order is ignored, along with those after it.
             for order in orders:
                 self._orders.add(order)

@@ -18,10 +18,10 @@ from p2pdiloco.errors import UserError
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 _PRIVATE_KEY_PREFIX = bytes((0x08, 0x01, 0x12, 0x40))
-"""Protobuf fields Type = 1 (Ed25519) and Data of 64 bytes."""
+"""The protobuf header of a private key: Type = 1 (Ed25519), and Data of 64 bytes."""
 
 _PEER_ID_PREFIX = bytes((0x00, 0x24, 0x08, 0x01, 0x12, 0x20))
-"""Multihash "identity" of 36 bytes, then the PublicKey protobuf: Type = 1, Data of 32 bytes."""
+"""The header of an "identity" multihash of 36 bytes, and of the PublicKey protobuf inside it."""
 
 PEER_ID_LENGTH_MAX = 60
 """Ed25519 peer ids have 52 characters; longer text is refused before it is decoded."""
@@ -34,7 +34,7 @@ class Identity:
     private_key: Ed25519PrivateKey
     peer_id: str
     public_key: str
-    """64 hex digits; how a run spec names its owner."""
+    """The public key as 64 hex digits, which is how a run spec names its owner."""
 
     @classmethod
     def generate(cls) -> "Identity":
@@ -42,12 +42,12 @@ class Identity:
 
     @classmethod
     def from_secret(cls, secret: bytes) -> "Identity":
-        """The inverse of `secret`. Raises ValueError unless there are 32 bytes."""
+        """Returns the identity with this `secret`. Raises ValueError unless it has 32 bytes."""
         return cls._of(Ed25519PrivateKey.from_private_bytes(secret))
 
     @classmethod
     def load_or_create(cls, path: Path) -> "Identity":
-        """The identity in `path`; a new one (mode 0600) is written there when there is none."""
+        """Loads the identity in `path`. If there is none, writes a new one there with mode 0600."""
         try:
             return cls._of(_parse_key_file(path.read_bytes(), path))
         except FileNotFoundError:
@@ -75,13 +75,13 @@ class Identity:
 
 
 def verify(peer_id: str, data: bytes, signature: bytes) -> bool:
-    """Whether `signature` over `data` was made with the key of `peer_id`; malformed is False."""
+    """Whether the key of `peer_id` made `signature` over `data`. Malformed input gives False."""
     public = public_key_of(peer_id)
     return public is not None and verify_with_key(public.hex(), data, signature)
 
 
 def verify_with_key(public_key: str, data: bytes, signature: bytes) -> bool:
-    """Like `verify`, for a public key in hex, as a run spec names its owner."""
+    """Verifies a signature like `verify`, but takes the public key in hex."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(signature, data)
     except (InvalidSignature, ValueError):
@@ -90,12 +90,12 @@ def verify_with_key(public_key: str, data: bytes, signature: bytes) -> bool:
 
 
 def peer_id_of(public_key: bytes) -> str:
-    """The peer id text of a raw Ed25519 public key of 32 bytes."""
+    """Returns the peer id of a raw Ed25519 public key of 32 bytes."""
     return base58_encode(_PEER_ID_PREFIX + public_key)
 
 
 def public_key_of(peer_id: str) -> bytes | None:
-    """The raw Ed25519 public key inside a peer id, or None where it is no such peer id."""
+    """Returns the raw Ed25519 public key inside a peer id, or None if it holds no such key."""
     decoded = base58_decode(peer_id) if len(peer_id) <= PEER_ID_LENGTH_MAX else None
     if decoded is None or not decoded.startswith(_PEER_ID_PREFIX):
         return None
@@ -104,7 +104,7 @@ def public_key_of(peer_id: str) -> bytes | None:
 
 
 def base58_encode(data: bytes) -> str:
-    """Bitcoin's base58, as libp2p writes peer ids."""
+    """Encodes bytes in Bitcoin's base58, in which libp2p writes peer ids."""
     number = int.from_bytes(data)
     digits = ""
     while number:
@@ -143,7 +143,7 @@ def _write_key_file(path: Path, private_key: Ed25519PrivateKey) -> None:
     content = _PRIVATE_KEY_PREFIX + private_key.private_bytes_raw() + public
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        # O_EXCL: of two processes that start at once, one gets an error instead of a lost key
+        # With O_EXCL, one of two processes that start at once fails, instead of losing its key.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as file:
@@ -151,7 +151,7 @@ def _write_key_file(path: Path, private_key: Ed25519PrivateKey) -> None:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError:
-            path.unlink()  # half a key would be refused for ever
+            path.unlink()  # A half-written key would be refused at every later start.
             raise
     except OSError as error:
         raise UserError(

@@ -35,13 +35,14 @@ INVITE_LENGTH_MAX = 8192
 """The longest invite, in characters. An invite with 16 bootstrap addresses has about 2,500."""
 
 BOOTSTRAPS_MAX = 16
-"""Addresses in an invite: a handful of peers with a LAN and a public address each."""
+"""The most addresses in an invite: enough for several peers with a LAN and a public address."""
 
 _MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
 
-_OPEN_VERSION, _KEYED_VERSION = 1, 2
+_OPEN_VERSION = 1
+_KEYED_VERSION = 2
 _SIGNED_PREFIX = b"p2pdiloco invite\0"
-"""Prefix of what the owner signs, so that the signature fits nothing else the key ever signs."""
+"""The prefix of the signed bytes, so that the signature is valid for nothing but an invite."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,16 +53,18 @@ class Invite:
     owner: str
     """The owner's public key, 64 hex digits; the run spec must be signed with it."""
     bootstraps: tuple[str, ...]
-    """Multiaddrs, each ending in `/p2p/PEER`."""
+    """The multiaddrs of the peers to start from, each ending in `/p2p/PEER`."""
     expires_at: int
-    """Seconds since 1970."""
+    """The time of expiry, in seconds since 1970."""
     grant: Grant | None = None
-    """None for a run that is open to anybody."""
+    """The owner's signature for the invite's key, or None for a run that is open to anybody."""
     secret: bytes = field(default=b"", repr=False)
+    """The invite's private key, with which a joiner signs its own credential."""
     relays: tuple[str, ...] = ()
-    """See `relay_urls`."""
+    """The relays at which the run's tunnels meet; see `relay_urls`."""
 
     def certificate_for(self, peer: str) -> Certificate | None:
+        """Returns a newcomer's certificate for `peer`, or None if the run is open to anybody."""
         if self.grant is None:
             return None
         return make_certificate(self.run_id, self.grant, Identity.from_secret(self.secret), peer)
@@ -82,7 +85,7 @@ def make_invite(
     key: Identity | None = None,
     relays: Sequence[str] = (),
 ) -> str:
-    """The text of an invite to `run_id`, signed by its owner. A members-only run needs a `key`."""
+    """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`."""
     if not 1 <= len(bootstraps) <= BOOTSTRAPS_MAX:
         raise ValueError(f"an invite names 1 to {BOOTSTRAPS_MAX} addresses, got {len(bootstraps)}")
     fields = {
@@ -110,7 +113,10 @@ def parse_invite(text: str, now: float) -> Invite:
 
 
 def read_invite(text: str) -> Invite:
-    """Checks form, damage and signature of the invite in `text`. Raises UserError."""
+    """Reads the invite in `text`, and checks its form, checksum and signature, but not its expiry.
+
+    Raises UserError if a check fails.
+    """
     match unpack_or_none(tokens.content_of(find_invite(text).removeprefix(PREFIX))):
         case [bytes(body), bytes(signature)]:
             invite = _invite_of(body)
@@ -129,10 +135,11 @@ def mentions_invite(text: str) -> bool:
 
 
 def find_invite(text: str) -> str:
-    """Returns the one undamaged invite in pasted text, as it was made. Raises UserError.
+    """Returns the one undamaged invite in pasted text, in its original form, or raises UserError.
 
-    Chats and mails wrap, quote and decorate it. An invite tells its own length and has a checksum,
-    so all around it, and all inside it that is not base64, can be dropped without a misreading.
+    Chat and mail programs wrap, quote and decorate text. An invite encodes its own length and has a
+    checksum, so we can safely drop everything around it, and everything inside it that is not
+    base64.
     """
     _, *candidates = _MENTION.split(tokens.plain(text))
     if not candidates and "p2pdiloco-relay:" in text:
@@ -145,12 +152,13 @@ def find_invite(text: str) -> str:
             f"an invite starts with {PREFIX!r}, got {text.strip()[:20]!r}; copy the whole line "
             "that the run's owner sent"
         )
-    if (length := sum(map(len, text.split()))) > INVITE_LENGTH_MAX:
+    length = sum(map(len, text.split()))
+    if length > INVITE_LENGTH_MAX:
         raise UserError(
             f"an invite has at most {INVITE_LENGTH_MAX} characters, got {length}; copy only the "
             "one line"
         )
-    found = {encoded for each in candidates if (encoded := tokens.undamaged_start(each))}
+    found = set(filter(None, map(tokens.undamaged_start, candidates)))
     if len(found) > 1:
         raise UserError(f"this text holds {len(found)} different invites; copy only one of them")
     if not found:
@@ -183,6 +191,7 @@ def _invite_of(body: bytes) -> Invite:
 
 
 def _with_key(invite: Invite, fields: object) -> Invite:
+    """Adds the private key and the grant from the fields of a members-only invite."""
     match fields:
         case {"secret": bytes(secret), "grant": bytes(signature)} if (
             len(secret) == 32 and len(signature) == 64 and 0 <= invite.expires_at <= NEVER

@@ -1,9 +1,11 @@
 """Detects that a peer's key is in use on a second machine, as after its directory was copied.
 
-A process draws a random session, and names it in its DHT record. It also names the last other
-session that it has found in a record of its own key. A record that names our session in that second
-place was signed with our key, by another process, after we had started. No earlier life of this
-peer can have written it, no other peer can forge it, and no clock is needed to tell.
+Each process draws a random *session*, and names it in its DHT record. The record also names the
+last other session that the process has found in a record of its own key.
+
+Suppose that we find a record of our key that names our session as that other one. It was then
+signed by another process, a *twin*, after we had started. No earlier process of this peer can have
+written it, no other peer can forge it, and the proof needs no clock.
 """
 
 import secrets
@@ -14,21 +16,21 @@ from typing import NamedTuple
 SESSION_BYTES = 8
 
 PROOF_LASTS_S = 150.0
-"""A twin counts as gone after this time without a new record. It writes one every minute."""
+"""A twin counts as gone after this long without a new record. It writes one every minute."""
 
 
 class Session(NamedTuple):
-    """The process that has written a record. Sessions are ordered by their starts."""
+    """Identifies the process that wrote a record. Sessions are ordered by their start times."""
 
     started_at: float
-    """Seconds since 1970, which only decide which of two processes gives way."""
+    """The start in seconds since 1970. It is used only to decide which of two twins gives way."""
     token: bytes
     replaces: bytes = b""
     """The token of the last other session that this process has found under its key."""
 
 
 def session_in(field: object) -> Session | None:
-    """Parses the field of a record, which earlier releases do not write."""
+    """Parses a record's session field. Returns None if it is missing, as in earlier releases."""
     match field:
         case [float(started_at), bytes(token), bytes(replaces)]:
             return Session(started_at, token, replaces)
@@ -51,31 +53,32 @@ class KeyUse:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self.session = Session(time.time(), secrets.token_bytes(SESSION_BYTES))
         self.twin_wrote_at = 0.0
-        """The time of the newest proof by the twin's own clock, in seconds since 1970."""
+        """When the twin wrote the newest proof, by its own clock, in seconds since 1970."""
         self.on_twin: Callable[[], object] = lambda: None
-        """It is called for each new proof."""
+        """The callback for each new proof of a twin."""
         self._now = now
         self._twin: Session | None = None
         self._proven_until = 0.0
 
     @property
     def twin(self) -> Session | None:
-        """The other process that has just been proven to use our key."""
+        """The other process that was recently proven to use our key, if there is one."""
         return self._twin if self._now() < self._proven_until else None
 
     @property
     def is_later(self) -> bool:
-        """Whether there is a twin that started before this process. Both agree on that."""
+        """Whether a twin started before this process. Both processes agree on who was first."""
         twin = self.twin
         return twin is not None and twin < self.session
 
     def answer(self, found: Session) -> None:
-        """Makes our next records name the session of a verified record of our key."""
+        """Makes our next records name the `found` session, from a verified record of our key."""
         if found.token != self.session.token:
             self.session = self.session._replace(replaces=found.token)
 
     def judge(self, found: Session, written_at: float) -> None:
-        """Notes whether a verified record of our key proves a twin. A replayed one does not."""
+        """Notes a twin if a verified record of our key proves one. A replayed record proves
+        nothing."""
         is_replayed = found == self._twin and written_at <= self.twin_wrote_at
         if found.replaces == self.session.token and not is_replayed:
             self._twin = found

@@ -1,4 +1,4 @@
-"""Minimal protobuf for libp2p's messages: varints, bytes and nesting."""
+"""A minimal protobuf codec for libp2p's messages, with varints, bytes and nested messages."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -6,7 +6,11 @@ from collections.abc import Mapping, Sequence
 Value = int | bytes
 
 MESSAGE_BYTES_MAX = 4096
-"""The largest relay or AutoNAT response; they have some hundred bytes."""
+"""The largest message that is read. Relay and AutoNAT responses have a few hundred bytes."""
+
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+"""The two wire types that we use. The type is in the lowest three bits of a field's key."""
 
 
 def pack(fields: Sequence[tuple[int, Value]]) -> bytes:
@@ -16,7 +20,7 @@ def pack(fields: Sequence[tuple[int, Value]]) -> bytes:
         if isinstance(value, int):
             packed += _packed_varint(number << 3) + _packed_varint(value)
         else:
-            packed += _packed_varint(number << 3 | 2) + delimited(value)
+            packed += _packed_varint(number << 3 | _LENGTH_DELIMITED) + delimited(value)
     return packed
 
 
@@ -32,10 +36,12 @@ def unpack(message: bytes) -> dict[int, list[Value]]:
     while offset < len(message):
         key, offset = _varint(message, offset)
         value, offset = _varint(message, offset)
-        if key & 7 == 0:
-            fields.setdefault(key >> 3, []).append(value)
-        elif key & 7 == 2:
-            fields.setdefault(key >> 3, []).append(message[offset : offset + value])
+        number = key >> 3
+        wire_type = key & 7
+        if wire_type == _VARINT:
+            fields.setdefault(number, []).append(value)
+        elif wire_type == _LENGTH_DELIMITED:
+            fields.setdefault(number, []).append(message[offset : offset + value])
             offset += value
         else:
             break
@@ -43,20 +49,21 @@ def unpack(message: bytes) -> dict[int, list[Value]]:
 
 
 def number_in(fields: Mapping[int, Sequence[Value]], number: int) -> int:
-    """The field's last value; 0 where there is none, as protobuf has it."""
+    """Returns the field's last value, or protobuf's default of 0 if it has none."""
     value = fields.get(number, [0])[-1]
     return value if isinstance(value, int) else 0
 
 
 def bytes_in(fields: Mapping[int, Sequence[Value]], number: int) -> bytes:
-    """The field's last value; empty where there is none."""
+    """Returns the field's last value, or empty bytes if it has none."""
     value = fields.get(number, [b""])[-1]
     return value if isinstance(value, bytes) else b""
 
 
 async def read_delimited(reader: asyncio.StreamReader) -> bytes:
-    """The next message of a stream, cut off at `MESSAGE_BYTES_MAX`."""
-    size, shift = 0, 0
+    """Reads the next length-prefixed message from a stream, cut off at `MESSAGE_BYTES_MAX`."""
+    size = 0
+    shift = 0
     while True:
         (byte,) = await reader.readexactly(1)
         size |= (byte & 0x7F) << shift
@@ -67,8 +74,9 @@ async def read_delimited(reader: asyncio.StreamReader) -> bytes:
 
 
 def _varint(message: bytes, offset: int) -> tuple[int, int]:
-    """Returns the value and the offset after it."""
-    value, shift = 0, 0
+    """Reads the varint at `offset`, and returns its value and the offset after it."""
+    value = 0
+    shift = 0
     for byte in message[offset:]:
         value |= (byte & 0x7F) << shift
         shift += 7

@@ -30,6 +30,8 @@ _MENTION = re.compile(r"p2pdiloco\s*-\s*relay\s*(?::|%3A)", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class RelayTicket:
+    """The contents of a ticket. `str` returns the line that people paste."""
+
     peer: str
     transports: tuple[str, ...]
     """The relay's multiaddrs, without its peer id."""
@@ -57,7 +59,8 @@ def read_ticket(text: str) -> RelayTicket:
             f"expected the line starting with {PREFIX!r} that `p2pdiloco relay` prints on the "
             f"relay's machine, got {got}"
         )
-    match unpack_or_none(tokens.content_of(tokens.undamaged_start(candidates[0]) or "")):
+    token = tokens.undamaged_start(candidates[0]) or ""
+    match unpack_or_none(tokens.content_of(token)):
         case [str(peer), [*transports], bytes(secret)] if (
             public_key_of(peer) and 1 <= len(transports) <= BOOTSTRAPS_MAX
         ):

@@ -1,7 +1,7 @@
-"""The relays at which the tunnels of a run meet, as its invites name them.
+"""Validates and filters the names of the relays at which a run's tunnels meet.
 
-A name is the URL of an iroh relay, or `OWN_RELAYS`. Names come from the owner's command line and
-from signed invites only. A peer can therefore never make a node contact another server.
+A name is the URL of an iroh relay, or `OWN_RELAYS`. Names come only from the owner's command line
+and from signed invites, so a peer can never make a node contact another server.
 """
 
 import ipaddress
@@ -21,7 +21,7 @@ PUBLIC_RELAYS = (
 """The free relays of iroh's makers. A test compares this list with that of the pinned release."""
 
 OWN_RELAYS = "own"
-"""Stands for the run's dedicated relays, or for its bootstrap peer if it has none."""
+"""The name for the run's dedicated relays, or for its bootstrap peer if it has none."""
 
 NO_RELAYS = "none"
 
@@ -83,12 +83,12 @@ def require_valid_variable() -> None:
 
 
 def is_free_relay(relay: str) -> bool:
-    """Returns whether we are guests at this relay, which is so at all of the default list."""
+    """Whether the relay is on the default list, where we are guests and must keep traffic low."""
     return relay in default_relays()
 
 
 def allowed_relays(named: Iterable[str]) -> tuple[str, ...]:
-    """Leaves out the public relays that `RELAYS_VARIABLE` has taken off the default list."""
+    """Returns the named relays, without the public ones that `RELAYS_VARIABLE` has ruled out."""
     ruled_out = set(PUBLIC_RELAYS) - set(default_relays())
     return tuple(name for name in named if name not in ruled_out)
 
@@ -110,8 +110,10 @@ def why_no_tunnel(named: Sequence[str], use: TunnelUse, listen_host: str, upnp: 
 
 def known_relay_names(listed: object) -> tuple[str, ...]:
     """Returns the valid names in a stored list. A later release may know other kinds of names."""
+    if not isinstance(listed, list):
+        return ()
     names = []
-    for name in listed[:RELAY_NAMES_MAX] if isinstance(listed, list) else ():
+    for name in listed[:RELAY_NAMES_MAX]:
         try:
             names.append(name if name == OWN_RELAYS else relay_url(str(name)))
         except UserError:
@@ -120,7 +122,7 @@ def known_relay_names(listed: object) -> tuple[str, ...]:
 
 
 def is_url(relay: str) -> bool:
-    """Tells a relay's URL from `OWN_RELAYS` and from a peer id."""
+    """Whether a relay's name is a URL, as opposed to `OWN_RELAYS` or a peer id."""
     return relay.startswith(("http://", "https://"))
 
 

@@ -1,4 +1,4 @@
-"""Tokens that people paste: msgpack and a checksum in base64url."""
+"""Encodes the tokens that people paste, such as invites: msgpack and a checksum, in base64url."""
 
 import base64
 import re
@@ -9,7 +9,7 @@ import msgpack
 
 _CHECKSUM_BYTES = 4
 _MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
-"""A terminal's colours, and the line breaks and entities of HTML and JSON."""
+"""Matches a terminal's colour codes, and the line breaks and entities of HTML and JSON."""
 _DASHES = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2212", "-") | {"\u2014": "--"})
 """Undoes the dashes that editors and phones put in place of one hyphen or two."""
 
@@ -21,9 +21,13 @@ def plain(text: str) -> str:
 
 
 def undamaged_start(text: str) -> str | None:
-    """The base64 of one msgpack value and its checksum, if `text` starts with that."""
+    """Returns the token at the start of `text`, or None if there is none with a valid checksum.
+
+    Characters outside the base64url alphabet are ignored.
+    """
     letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
-    raw, unpacker = _decode(letters), msgpack.Unpacker()
+    raw = _decode(letters)
+    unpacker = msgpack.Unpacker()
     unpacker.feed(raw)
     try:
         unpacker.skip()

@@ -1,7 +1,7 @@
-"""Lets the holder of an invite test a connection without joining.
+"""Lets the holder of an invite test a connection without joining, as the doctor does.
 
-A visitor sends its certificate in a header of each request, in place of the handshake. It is not
-countersigned or listed, and gets the spec and the probe only.
+A visitor sends its certificate in a header of each request, in place of the handshake. It is
+neither countersigned nor listed as a member, and may only fetch the spec and send probes.
 """
 
 from collections import OrderedDict
@@ -13,17 +13,20 @@ from aiohttp.typedefs import Handler
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 
 VISIT_HEADER = "X-Visitor"
-"""A packed certificate in hex. An empty one is refused, which still tells the peer's time."""
+"""The header with the packed certificate in hex.
+
+An empty one is refused, but the refusal still shows the visitor this peer's time.
+"""
 PATHS = frozenset({"/v1/spec", "/v1/probe"})
 REFUSED = "members only; refused: "
 
 VISIT_S = 45.0
-"""A visitor stays connected for this long after a request: enough for a dial-back that fails."""
+"""A visitor may stay connected for this long after a request, which outlasts a failed dial-back."""
 VISITORS_MAX = 32
-"""One more ends the oldest visit, so that one invite cannot hold many connections."""
+"""The most visitors at once. Another ends the oldest visit, so one invite cannot hold many."""
 
 Judge = Callable[[str, bytes], Refusal | None]
-"""(authenticated peer, packed certificate) -> why the peer would not be admitted."""
+"""Takes an authenticated peer and its packed certificate, and returns any reason to refuse it."""
 
 _IS_VISIT = web.RequestKey("is_visit", bool)
 
@@ -34,10 +37,11 @@ def is_visit(request: web.Request) -> bool:
 
 
 class Visits:
-    """The visitors of one peer."""
+    """Serves the visitors of this peer. `peer in visits` says whether a visit is still going on."""
 
     def __init__(self, judge: Judge, clock: Callable[[], float]) -> None:
-        self._judge, self._clock = judge, clock
+        self._judge = judge
+        self._clock = clock
         self._ends_at: OrderedDict[str, float] = OrderedDict()
 
     def __contains__(self, peer: str) -> bool:
@@ -45,7 +49,8 @@ class Visits:
 
     async def serve(self, peer: str, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Answers a request that has the `VISIT_HEADER`."""
-        if refusal := self._refusal(peer, request.headers[VISIT_HEADER]):
+        refusal = self._refusal(peer, request.headers[VISIT_HEADER])
+        if refusal:
             return _refusing(f"{REFUSED}{refusal.value}")
         if request.path not in PATHS:
             return _refusing("a visitor gets the spec and the probe only")
