@@ -1,4 +1,4 @@
 """The HTTP API that peers serve to each other.
 
-`peer_api.py` has the routes of every peer, and `app.py` the bootstrap peer's network side.
+`peer_api.py` has the routes of every peer, and `app.py` has what only the bootstrap peer serves.
 """

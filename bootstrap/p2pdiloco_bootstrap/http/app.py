@@ -1,6 +1,6 @@
-"""The bootstrap peer's network side: DHT role, key and genesis weights.
+"""The bootstrap peer's side of the network: its DHT role, its key file and the initial weights.
 
-`p2pdiloco_daemon.first_peer` runs it.
+The peer itself is in `p2pdiloco_daemon.first_peer`.
 """
 
 from collections.abc import Mapping
@@ -11,11 +11,11 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 
 BOOTSTRAP_ROLE = "bootstrap"
 PEER_KEY = "peer.key"
-"""The peer's identity, in its directory."""
+"""The name of the bootstrap peer's key file, in its directory."""
 
 
 class GenesisContent:
-    """A content source that serves only version 0 of each fragment."""
+    """A `ContentSource` that serves only the spec and version 0 of each fragment."""
 
     def __init__(self, signed: SignedSpec, genesis: Mapping[int, Body]) -> None:
         self._packed = signed.pack()

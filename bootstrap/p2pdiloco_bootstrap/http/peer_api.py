@@ -42,7 +42,7 @@ MESSAGE_TIMEOUT_S = 10.0
 """The time limit for receiving a whole message."""
 
 RECORDS_BYTES_MAX = RECORDS_KEPT * (RECORD_BYTES_MAX + 1024)
-"""A full page of the largest records fits, with its framing and snapshots: 12 MiB."""
+"""The largest page of records, 12 MiB: a full chain of the largest records, with framing."""
 
 HELD_HEADER = "X-Held"
 STEPS_HEADER = "X-Steps"
@@ -58,12 +58,15 @@ _VERSION = r"{version:\d{1,16}}"
 
 T = TypeVar("T")
 OnMessage = Callable[[str, bytes], bool]
-"""(authenticated sender, message) -> False when the inbox is full; PeerError when it is wrong."""
+"""Takes an authenticated sender and its message, and returns False if the inbox is full.
+
+It raises PeerError if the message is invalid.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordsPage:
-    """Merge records of a fragment, in order, and the (version, state digest) of its snapshots."""
+    """A fragment's merge records in order, and the version and digest of each snapshot on offer."""
 
     records: tuple[bytes, ...]
     snapshots: tuple[tuple[int, str], ...]
@@ -103,17 +106,17 @@ class MixVector:
 
 
 class GossipSource(Protocol):
-    """The content that a gossiping node serves. None is answered with 404."""
+    """The content that a gossiping node serves. A result of None becomes a 404."""
 
     predictions: bytes | None
     """The learner's predictions, packed by `p2pdiloco.learn.predictions`."""
 
     async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
-        """Returns the vector for a partner, which says that it has that of round `held`."""
+        """Returns the vector for a partner that says it already holds the one of round `held`."""
 
 
 class ContentSource(Protocol):
-    """The content that every peer serves. None is answered with 404."""
+    """The content that every peer serves. A result of None becomes a 404."""
 
     async def spec(self) -> bytes: ...
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
@@ -156,7 +159,7 @@ def exchange_application(
 
 
 def add_files(app: web.Application, files: Mapping[str, Path], traffic: Traffic) -> None:
-    """Serves the files that are in `files`, by SHA-256, at the time of each request."""
+    """Adds the route that serves `files` by SHA-256. Files that are added later are served too."""
 
     async def file(request: web.Request) -> web.StreamResponse:
         path = _or_404(files.get(request.match_info["digest"]))
@@ -195,6 +198,8 @@ def contribution_path(fragment: int, version: int, term: int, attempt: int) -> s
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Server:
+    """The request handlers, each named after its route."""
+
     content: ContentSource
     traffic: Traffic
     on_message: OnMessage | None
@@ -251,7 +256,8 @@ class _Server:
 
     async def mix(self, request: web.Request) -> web.StreamResponse:
         assert self.gossip is not None
-        path, text = request.match_info, request.query.get("held")
+        path = request.match_info
+        text = request.query.get("held")
         mix = MixId(int(path["fragment"]), int(path["version"]), cast(MixPart, path["part"]))
         held = _query_number(text, "held is a round") if text else None
         found = _or_404(await self.gossip.vector_for(PeerId(sender()), mix, held))
@@ -271,6 +277,7 @@ def _or_404(found: T | None) -> T:
 
 
 def _query_number(text: str, expected: str) -> int:
+    """Parses a number in a query. `expected` begins the message of the 400 response otherwise."""
     if text.isascii() and text.isdigit() and len(text) <= 16:
         return int(text)
     raise web.HTTPBadRequest(text=f"{expected}, got {text[:40]!r}")
@@ -283,8 +290,7 @@ def _content_key(request: web.Request) -> tuple[int, int, str]:
 
 def _checked_snapshot(snapshot: object) -> tuple[int, str]:
     match snapshot:
-        case (int(version), str(digest)) if 0 <= version <= VERSION_MAX and re.fullmatch(
-            _HEX_DIGEST, digest
-        ):
-            return version, digest
+        case (int(version), str(digest)):
+            if 0 <= version <= VERSION_MAX and re.fullmatch(_HEX_DIGEST, digest):
+                return version, digest
     raise ValueError("a snapshot is a version and a digest")

@@ -1,4 +1,4 @@
-"""`POST /v1/probe`: a discarded upload by which a member times its uplink."""
+"""Serves `POST /v1/probe`, an upload that is discarded and lets a member measure its uplink."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,17 +12,21 @@ from p2pdiloco_bootstrap.membership.visits import is_visit
 
 PROBE_PATH = "/v1/probe"
 
-RECEIPT_HEADER, RECEIPT_BYTES = "X-Receipt", 16
-"""The response repeats the upload's random last bytes in hex, so it cannot be sent early."""
+RECEIPT_HEADER = "X-Receipt"
+"""The response repeats the upload's random last bytes in this header, so it cannot be sent
+early."""
+RECEIPT_BYTES = 16
+"""The number of bytes that the receipt repeats, in hex."""
 
 UPLOAD_TIMEOUT_S = 2.5
-"""Both ends give up on an upload before the 3 s after which a silent member is suspected."""
+"""The time limit at both ends. It is below the 3 s after which a silent member is suspected."""
 
 WINDOW_S = 15.0
+"""The length of the windows in which probes are rationed."""
 PEER_BYTES_MAX = PROBES_MAX * 2 * UPLOAD_BYTES_MAX
-"""In one window, a member may send a whole measurement of the fastest link."""
+"""The most bytes that one member may send in a window: a whole measurement of a fast link."""
 PEERS_MAX = 8
-"""This many members are served in one window. The others ask somebody else."""
+"""The most members that are served in one window. The others must ask another peer."""
 
 
 def add_probe(app: web.Application, is_member: Callable[[str], bool], traffic: Traffic) -> None:
@@ -32,6 +36,8 @@ def add_probe(app: web.Application, is_member: Callable[[str], bool], traffic: T
 
 @dataclass(slots=True, eq=False)
 class _Receiver:
+    """Receives probes, and counts each peer's bytes in the current window."""
+
     is_member: Callable[[str], bool]
     traffic: Traffic
     window_ends_at: float = 0.0
@@ -57,8 +63,10 @@ class _Receiver:
         return web.Response(status=204, headers={RECEIPT_HEADER: tail.hex()})
 
     def _admit(self, peer: str, size: int, now: float) -> None:
+        """Charges a probe to the peer's allowance, or raises HTTP 429 if it does not fit."""
         if now >= self.window_ends_at:
-            self.window_ends_at, self.bytes_by_peer = now + WINDOW_S, {}
+            self.window_ends_at = now + WINDOW_S
+            self.bytes_by_peer = {}
         total = self.bytes_by_peer.get(peer, 0) + size
         if total > PEER_BYTES_MAX or len(self.bytes_by_peer.keys() | {peer}) > PEERS_MAX:
             raise web.HTTPTooManyRequests(text="too many probes; ask another member")
