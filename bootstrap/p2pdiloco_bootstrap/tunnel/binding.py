@@ -22,7 +22,7 @@ FAILURES = (iroh.IrohError, OSError)
 
 
 async def bind_endpoint(secret: bytes, host: str, port: int) -> iroh.Endpoint:
-    """Returns an endpoint that has no relays yet."""
+    """Binds and returns an endpoint that has no relays yet."""
     options = iroh.EndpointOptions(
         # Any other preset would use the public relays, and publish our address in DNS.
         preset=iroh.preset_minimal(),
@@ -35,7 +35,10 @@ async def bind_endpoint(secret: bytes, host: str, port: int) -> iroh.Endpoint:
 
 
 def relay_config(url: str) -> iroh.RelayConfig:
-    """Address discovery needs the relay's certificate, so it is asked of HTTPS relays only."""
+    """Returns a relay's settings. Only HTTPS relays are asked for our outer address.
+
+    That exchange needs the relay's certificate.
+    """
     quic_port = ADDRESS_DISCOVERY_PORT if url.startswith("https:") else None
     return iroh.RelayConfig(url=url, quic_port=quic_port)
 
@@ -49,7 +52,7 @@ def socket_address(host: str, port: int) -> str:
 
 
 def reason_of(error: BaseException) -> str:
-    """Returns the text of one of the `FAILURES`. `str` of iroh's errors is empty."""
+    """Returns the text of one of the `FAILURES`, since `str` of an iroh error is empty."""
     return error.message() if isinstance(error, iroh.IrohError) else str(error)
 
 

@@ -19,8 +19,11 @@ CHUNK_BYTES = 1 << 17
 """The most bytes copied at once. Each call into iroh has a fixed cost, so chunks are large."""
 
 BATCH_S = (0.002, 0.025)
-"""The first and the longest pause between reads while a body arrives; it doubles. Each read costs
-the same however little it brings, and a message is delayed by the first pause at most."""
+"""The first and the longest pause between reads while a body arrives. The pause doubles.
+
+Pausing batches the data, since a read costs the same however little it brings. A short message is
+delayed by the first pause at most.
+"""
 
 PACKET_BYTES = 1000
 """A read of at least this size has emptied a full packet, so more are probably on their way."""
@@ -30,26 +33,29 @@ STREAMS_MAX = 4
 loses the link, because iroh buffers about 1 MB for each, whether or not we read it."""
 
 STRANGER_BYTES = 1 << 18
-"""A stranger's link is read no further until it is admitted. The handshakes take 10 kB."""
+"""We stop reading from a stranger after this many bytes, until the host has admitted it.
+
+The handshakes take 10 kB.
+"""
 
 STRANGER_STREAMS = 16
 """A stranger loses its link after opening this many streams, each of which makes work for p2pd."""
 
 GREETING_TIMEOUT_S = 6.0
-"""The time for one round trip on the slowest path that a run allows for."""
+"""The time limit of a greeting: one round trip on the slowest path that a run allows for."""
 
 SESSION_BYTES = 8
-"""The length of the random number that tells one process of a peer from the next."""
+"""The length of a *session*, the random number that distinguishes a peer's processes."""
 
 HEADER_BYTES = 42
-"""Ethernet, IPv4 and UDP add this to each datagram."""
+"""The bytes that Ethernet, IPv4 and UDP add to each datagram."""
 
 _CARRY = b"c"
 _GREET = b"g"
 
 
 class Link:
-    """A connection to one peer. `run` must be running for it to carry anything."""
+    """A QUIC connection to one peer. It carries streams only while `run` is running."""
 
     def __init__(
         self,
@@ -58,11 +64,15 @@ class Link:
         target: Sequence[str],
         on_change: Callable[["Link"], None],
     ) -> None:
-        """`on_change` is called when the link gets a new leg, or learns the peer's session."""
+        """Wraps a connection, whose incoming streams lead to p2pd at the address `target`.
+
+        `on_change` is called when the link gets a new leg, or learns the peer's session.
+        """
         self.key = connection.remote_id().to_bytes().hex()
         self.session: bytes | None = None
         """The peer's session, once one end has greeted the other."""
         self.is_member = asyncio.Event()
+        """Set while the host has admitted the peer. Otherwise the peer is a *stranger*."""
         self.began_at = time.monotonic()
         self._connection = connection
         self._own_session = own_session
@@ -91,7 +101,7 @@ class Link:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._accept_streams(tasks), name="streams")
                 tasks.create_task(self._accept_legs(tasks), name="legs")
-                await self._connection.accept_uni()  # It raises when the connection closes.
+                await self._connection.accept_uni()  # This raises when the connection closes.
                 raise ConnectionError("the peer has opened a one-way stream")
         except* FAILURES:
             pass
@@ -139,7 +149,8 @@ class Link:
         return sent, received
 
     def report(self) -> LinkReport:
-        """Describes the selected path, or the last one while none is selected."""
+        """Describes the link by its selected path, or by the last such path while none is
+        selected."""
         paths = self._connection.paths()
         path = next((each for each in paths if each.is_selected), None)
         if path:
@@ -156,6 +167,7 @@ class Link:
         )
 
     async def _accept_streams(self, tasks: asyncio.TaskGroup) -> None:
+        """Answers the streams that the peer opens, and raises if it opens too many."""
         num_as_stranger = 0
         while True:
             stream = await self._connection.accept_bi()
@@ -166,11 +178,12 @@ class Link:
             tasks.create_task(self._answer(stream), name="stream")
 
     async def _accept_legs(self, tasks: asyncio.TaskGroup) -> None:
+        """Carries each connection that p2pd makes to the `entrance` over a new stream."""
         await self._has_entrance.wait()
         assert self._entrance
         while True:
             leg, _ = await asyncio.get_running_loop().sock_accept(self._entrance)
-            if self._num_streams >= STREAMS_MAX - 1:  # One is kept free for a greeting.
+            if self._num_streams >= STREAMS_MAX - 1:  # One stream is kept free for a greeting.
                 leg.close()
                 continue
             self._num_streams += 1
@@ -217,7 +230,8 @@ class Link:
             self._num_streams -= 1
 
     async def _splice(self, stream: iroh.BiStream, leg: socket.socket) -> None:
-        """Copies both ways until either way ends. p2pd never closes only half of a connection."""
+        """Copies in both directions until either ends, since p2pd never half-closes a
+        connection."""
         leg.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         async with asyncio.TaskGroup() as tasks:
             sending = tasks.create_task(_send(leg, stream.send()), name="sending")
@@ -229,6 +243,8 @@ class Link:
         await stream.recv().stop(0)
 
     async def _receive(self, stream: iroh.RecvStream, leg: socket.socket) -> None:
+        """Copies from the peer's stream to the leg, pausing between reads as `BATCH_S`
+        describes."""
         loop = asyncio.get_running_loop()
         first_s, longest_s = BATCH_S
         pause_s = first_s

@@ -1,6 +1,6 @@
-"""Dials and accepts the links of one endpoint, and bounds those of strangers.
+"""Dials and accepts the links of one endpoint, and limits the links of strangers.
 
-Anybody who knows a node's id and relay can open a link. It leads to p2pd's port only, where the
+Anybody who knows a node's id and relay can open a link. It leads only to p2pd's port, where the
 gate asks for a certificate. The limits here keep such a peer from exhausting the node.
 """
 
@@ -23,16 +23,19 @@ from p2pdiloco_bootstrap.tunnel.link import SESSION_BYTES, Link
 from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S, PUNCH_S
 
 HANDSHAKES_MAX = 64
-"""The most incoming handshakes at once. One more ends the oldest, so stalled ones block nobody."""
+"""The most incoming handshakes at once. Another ends the oldest, so stalled ones block nobody."""
 
 STRANGERS_MAX = 32
 """The most links of peers that are not admitted. Each can make iroh buffer about 5 MB."""
 
 ADMISSION_S = 5.0
-"""A stranger's link makes room for another only after this time, in which a member is admitted."""
+"""A stranger's link is not evicted before this age, which gives a member time to be admitted."""
 
 LINKS_PER_PEER = 10
-"""A dial at eight relays may arrive as eight connections, beside one old link in each direction."""
+"""The most links to one peer.
+
+A dial at eight relays may arrive as eight connections, beside one old link in each direction.
+"""
 
 LINKS_MAX = 1024
 """The most links in all. p2pd itself keeps half as many connections of a member."""
@@ -61,7 +64,7 @@ class Links:
         self._session = os.urandom(SESSION_BYTES)
         self._members: frozenset[str] = frozenset()
         self._links: list[Link] = []
-        """The oldest comes first."""
+        """The links, oldest first."""
         self._handshakes: list[asyncio.Task[None]] = []
         self._closed_sent_bytes = 0
         self._closed_received_bytes = 0
@@ -103,7 +106,7 @@ class Links:
             self._handshakes.append(accepting)
 
     async def dial(self, key: str, relays: Sequence[str]) -> Link:
-        """Returns a link that has just answered, once it has had the time to become direct."""
+        """Returns a link that has just answered, after giving it time to become direct."""
         link = await self._working_link(key)
         if link is None:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
@@ -116,7 +119,11 @@ class Links:
         return link
 
     async def _working_link(self, key: str) -> Link | None:
-        """Tests the newest link to a peer. iroh would take 30 s to notice that it is dead."""
+        """Returns the newest link to a peer if it answers a greeting, and otherwise closes the
+        links.
+
+        iroh itself would take 30 s to notice that a link is dead.
+        """
         greeted = [link for link in self._links_to(key) if link.session]
         if not greeted:
             return None
@@ -152,7 +159,8 @@ class Links:
     async def _accept(self, incoming: iroh.Incoming) -> None:
         with suppress(*FAILURES):
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                connection = await (await incoming.accept()).connect()
+                accepting = await incoming.accept()
+                connection = await accepting.connect()
                 key = connection.remote_id().to_bytes().hex()
                 is_mirror_call = connection.alpn() == MIRROR_PROTOCOL
                 if is_mirror_call and key in self._members:
@@ -163,7 +171,8 @@ class Links:
                     connection.close(0, b"")
 
     def _make_room_for(self, key: str) -> bool:
-        """Returns whether a peer may have another link, for which it may close a stranger's."""
+        """Returns whether the peer may have another link, evicting the oldest stranger's if
+        needed."""
         if len(self._links) >= LINKS_MAX or len(self._links_to(key)) >= LINKS_PER_PEER:
             return False
         strangers = [link for link in self._links if link.is_open and not link.is_member.is_set()]
@@ -190,7 +199,10 @@ class Links:
         self._closed_received_bytes += received
 
     def _take_change(self, changed: Link) -> None:
-        """Closes the links to a peer's earlier process, which p2pd might prefer to the new one."""
+        """Closes the links to a peer's earlier process, and tells the host about new legs.
+
+        p2pd might otherwise prefer an old link to the new one.
+        """
         for link in self._links_to(changed.key):
             if link.session and changed.session and link.session != changed.session:
                 link.close()

@@ -15,7 +15,7 @@ DIAL_TIMEOUT_S = 10.0
 """The time limit of a dial. iroh itself would wait 30 s for a peer that is offline."""
 
 PUNCH_S = 2.0
-"""A dial waits this long for a direct path. Between ordinary NATs it takes a few round trips."""
+"""How long a dial waits for a direct path, which takes a few round trips between usual NATs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,7 +25,7 @@ class Start:
     secret: str
     listen_host: str
     listen_port: int
-    """The UDP port. If it is taken, the child chooses another."""
+    """The UDP port to bind. If it is taken, the child chooses another."""
     target: Sequence[str] = ()
     """The IP address and port of p2pd. Without them, the child accepts no streams."""
 
@@ -38,14 +38,14 @@ class Configure:
     mirrors: Sequence[Sequence[str]] = ()
     """The key, host and UDP port of each tunnel that tells us our outer address."""
     outer_hosts: Sequence[str] = ()
-    """Names or addresses of our own router, for when the only mirror is behind it too."""
+    """The names or addresses of our own router, for when the only mirror is behind it too."""
     members: Sequence[str] = ()
     """The peers that the host has admitted. All others are strangers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dial:
-    """Asks for a link to a peer. It is answered by `Dialed`."""
+    """Asks for a link to a peer. The child answers with `Dialed`."""
 
     key: str
 
@@ -64,12 +64,14 @@ class Poll:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dialed:
+    """The result of a `Dial`: either an `address` or a `failure`."""
+
     key: str
     address: str = ""
     """The multiaddr on loopback that leads to the peer's p2pd."""
     failure: str = ""
     has_timed_out: bool = False
-    """Whether the failure is that nothing has answered."""
+    """Whether the dial failed because nothing answered."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,9 +80,9 @@ class LinkReport:
 
     key: str
     relay: str | None
-    """The URL of the relay that carries it, or None if its path is direct."""
+    """The URL of the relay that carries the connection, or None if its path is direct."""
     relayed_s: float
-    """The time since it was last direct, or since it began."""
+    """The time since the connection was last direct, or else since it began."""
     round_trip_ms: int
     legs: Sequence[str]
     """The multiaddrs at which p2pd sees the connections that this link carries."""
@@ -88,7 +90,7 @@ class LinkReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The child's state. It is also sent unasked, before p2pd can see a new leg."""
+    """The child's state. The child also sends it unasked, before p2pd can see a new leg."""
 
     home_relay: str | None = None
     """The URL of the relay that has accepted us, and at which peers find us."""
@@ -96,7 +98,7 @@ class Report:
     port: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
-    """These two count from the child's start, and include the headers of the packets."""
+    """This count and `sent_bytes` begin at the child's start, and include the packets' headers."""
     links: Sequence[LinkReport] = ()
 
 

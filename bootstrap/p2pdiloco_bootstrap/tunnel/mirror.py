@@ -1,6 +1,6 @@
 """Learns an endpoint's outer address from a *mirror*, a tunnel that can be dialed over UDP.
 
-Without that address no hole can be punched. A standard relay tells it too, but only with a
+Hole punching needs that address. A standard relay reports it too, but only if the relay has a
 certificate from a public authority, which a relay at home does not have.
 """
 
@@ -20,13 +20,13 @@ from p2pdiloco_bootstrap.tunnel.binding import (
 from p2pdiloco_bootstrap.tunnel.messages import Configure
 
 PERIOD_S = 20.0
-"""The interval between questions, as iroh has it. Nothing else shows a router's new address."""
+"""How often the mirrors are asked, as in iroh. Nothing else reveals a router's new address."""
 
 RETRY_S = 1.0
 """The first pause after no mirror has answered. It doubles up to `PERIOD_S`."""
 
 TIMEOUT_S = 4.0
-"""A question takes two round trips."""
+"""The time limit for asking a mirror, which takes two round trips."""
 
 ADDRESS_BYTES_MAX = 64
 
@@ -64,7 +64,7 @@ class OuterAddresses:
         async with asyncio.TaskGroup() as tasks:
             asked = [tasks.create_task(self._ask(*mirror)) for mirror in self._settings.mirrors]
             asked += [tasks.create_task(self._guess(host)) for host in self._settings.outer_hosts]
-        return {address for task in asked if (address := task.result())}
+        return set(filter(None, (task.result() for task in asked)))
 
     async def _replace(self, found: set[str]) -> None:
         for address in self._added - found:
@@ -74,6 +74,7 @@ class OuterAddresses:
         self._added = found
 
     async def _ask(self, key: str, host: str, port: str) -> str | None:
+        """Returns our outer address as one mirror sees it, or None if that fails."""
         with suppress(*FAILURES, ValueError):
             async with asyncio.timeout(TIMEOUT_S):
                 where = socket_address(await _resolve(host), int(port))
@@ -87,7 +88,8 @@ class OuterAddresses:
         return None
 
     async def _guess(self, host: str) -> str | None:
-        """Returns our address if the router at `host` keeps our port number, as many do."""
+        """Guesses our outer address, assuming that the router at `host` keeps our port, as many
+        do."""
         with suppress(OSError, ValueError):
             async with asyncio.timeout(TIMEOUT_S):
                 return _checked(socket_address(await _resolve(host), self._port))
@@ -117,7 +119,8 @@ def _checked(address: str) -> str | None:
 
 
 async def _resolve(host: str) -> str:
-    """Prefers IPv4, because that is where a NAT hides our address."""
+    """Resolves a name to one IP address, preferring IPv4, since that is where NATs hide
+    addresses."""
     found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_DGRAM)
     best = min(found, key=lambda each: each[0] != socket.AF_INET)
     return str(best[4][0])

@@ -17,10 +17,10 @@ from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S, Message
 from p2pdiloco_bootstrap.tunnel.mirror import OuterAddresses, is_outer
 
 POLL_S = 0.5
-"""The interval at which the relay's connection and the links' use are looked at."""
+"""How often the relay's connection is checked, and unused links are closed."""
 
 CLOSE_TIMEOUT_S = 0.5
-"""The time for telling the peers that we leave. Otherwise they notice by a timeout."""
+"""The time limit for telling the peers that we leave. Otherwise they notice by a timeout."""
 
 
 class TunnelProcess:
@@ -74,6 +74,7 @@ class TunnelProcess:
         _send(answer)
 
     async def _watch(self) -> None:
+        """Tracks whether a relay is connected, and closes unused links."""
         while True:
             try:
                 async with asyncio.timeout(POLL_S):
@@ -104,7 +105,8 @@ async def serve() -> None:
     lines = asyncio.StreamReader(messages.LINE_BYTES_MAX)
     protocol = asyncio.StreamReaderProtocol(lines)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
-    if not (first_line := await lines.readline()):
+    first_line = await lines.readline()
+    if not first_line:
         return
     start = messages.decode(first_line)
     assert isinstance(start, messages.Start)
@@ -120,7 +122,7 @@ async def serve() -> None:
 
 
 async def _bind(start: messages.Start) -> iroh.Endpoint:
-    """Binds the wanted port, or else any. The reports tell the host which."""
+    """Binds the wanted UDP port, or else any free one. The reports tell the host which."""
     secret = bytes.fromhex(start.secret)
     with suppress(iroh.IrohError):
         return await bind_endpoint(secret, start.listen_host, start.listen_port)

@@ -19,19 +19,21 @@ CLIENTS_MAX = 1024
 """The most endpoints at once, including those that have not signed the challenge yet."""
 
 QUEUE_BYTES_MAX = 1 << 18
-"""The most bytes that wait for one endpoint. Further frames are dropped, as a router drops packets,
-and QUIC then slows down. That is 0.1 s of a link of 20 Mbit/s."""
+"""The most bytes that are queued for one endpoint, which is 0.1 s at 20 Mbit/s.
+
+Further frames are dropped, as a router drops packets, and QUIC then slows down.
+"""
 
 FRAME_BYTES_MAX = 1 << 17
-"""iroh sends at most 64 KiB of datagrams in a frame."""
+"""The largest frame that is accepted. iroh sends at most 64 KiB of datagrams in one."""
 
 FRAME_COST_BYTES = 64
-"""A queued frame takes this much memory beside its content."""
+"""The memory that a queued frame takes in addition to its content."""
 
 CHALLENGE_TIMEOUT_S = 10.0
 
 SILENCE_S = 60.0
-"""An endpoint pings its relay every 15 s. It is dropped after this long without a frame."""
+"""An endpoint is dropped after this long without a frame. It pings its relay every 15 s."""
 
 _CHALLENGE = b"\x00"
 _AUTHENTICATION = b"\x01"
@@ -39,7 +41,7 @@ _CONFIRMATION = b"\x02"
 _PING = b"\x09"
 _PONG = b"\x0a"
 _DELIVERED_AS = {b"\x04": b"\x06", b"\x05": b"\x07"}
-"""The types of a datagram and of a batch of them, towards the relay and away from it."""
+"""Maps the frame types of an incoming datagram or batch to the types with which they go out."""
 _KEY_BYTES = 32
 _CHALLENGE_CONTEXT = "iroh-relay handshake v1 challenge signature"
 
@@ -95,6 +97,7 @@ class RelayServer:
                 del self._outboxes[key]
 
     def _route(self, frame: bytes, sender: bytes, senders_outbox: "Outbox") -> None:
+        """Answers a ping, or queues a datagram for its recipient with the sender's key in front."""
         kind = frame[:1]
         if kind == _PING:
             senders_outbox.put(_PONG + frame[1:9], is_urgent=True)
@@ -115,8 +118,11 @@ class Outbox:
         self._has_frames = asyncio.Event()
 
     def put(self, frame: bytes, is_urgent: bool = False) -> bool:
-        """Queues a frame, and returns whether there was room. Urgent ones have some of their own,
-        because an endpoint leaves a relay that does not answer its ping."""
+        """Queues a frame, and returns whether there was room.
+
+        Urgent frames go first and get extra room, because an endpoint leaves a relay that does not
+        answer its ping.
+        """
         room_bytes = QUEUE_BYTES_MAX + (4 * FRAME_COST_BYTES if is_urgent else 0)
         if self._num_bytes + len(frame) + FRAME_COST_BYTES > room_bytes:
             return False
@@ -144,14 +150,14 @@ async def _authenticate(socket: web.WebSocketResponse) -> bytes | None:
     await socket.send_bytes(_CHALLENGE + challenge)
     answer = await _receive(socket, CHALLENGE_TIMEOUT_S)
     key = answer[1 : 1 + _KEY_BYTES]
-    signature = answer[2 + _KEY_BYTES :]  # One byte before it tells its length.
+    signature = answer[2 + _KEY_BYTES :]  # The byte that is skipped is the signature's length.
     signed = blake3.blake3(challenge, derive_key_context=_CHALLENGE_CONTEXT).digest()
     is_valid = answer[:1] == _AUTHENTICATION and verify(peer_id_of(key), signed, signature)
     return key if is_valid else None
 
 
 async def _receive(socket: web.WebSocketResponse, timeout_s: float) -> bytes:
-    """Returns the next frame, or nothing if the endpoint has left, is silent or sends text."""
+    """Returns the next frame, or empty bytes if the endpoint has left, is silent or sends text."""
     try:
         message = await socket.receive(timeout_s)
     except TimeoutError:
@@ -160,5 +166,5 @@ async def _receive(socket: web.WebSocketResponse, timeout_s: float) -> bytes:
 
 
 async def _answer_ping(_request: web.Request) -> web.Response:
-    """An endpoint chooses its home relay by the time that this request takes."""
+    """Answers at once. An endpoint chooses its home relay by the time that this request takes."""
     return web.Response()

@@ -1,7 +1,7 @@
-"""The host's side of its tunnel: it starts the child process, talks to it, and replaces it.
+"""The host's side of its tunnel, which starts the child process, talks to it and restarts it.
 
-A host works without its tunnel, as one of an earlier release does. So nothing here ends the host,
-and `problem` says why the tunnel is of no use just now.
+A host also works without a tunnel, as hosts of earlier releases do. Nothing here therefore ends the
+host. Instead, `Tunnel.problem` says why the tunnel cannot be used at the moment.
 """
 
 import asyncio
@@ -28,26 +28,29 @@ POLL_S = 1.0
 """The interval between reports, each of which takes the child a millisecond."""
 
 SILENT_POLLS_MAX = 20
-"""The child counts as hung after this many polls without an answer. We count polls, not seconds,
-so that a suspend does not trigger it. Those in which it waits for a core count less."""
+"""The child counts as hung after this many polls without an answer.
+
+We count polls, not seconds, so that a suspend does not trigger it. Polls during which the child
+waits for a core count less.
+"""
 
 RESTART_S = (0.5, 30.0)
-"""The first and the longest pause before a restart. It doubles after each early exit."""
+"""The first and the longest pause before a restart. The pause doubles after each early exit."""
 
 HEALTHY_S = 60.0
-"""A child that has run for this long resets that pause."""
+"""If a child has run for this long, the pause before a restart is reset."""
 
 RELAY_PATIENCE_S = 10.0
-"""A relay usually accepts us within two seconds. After this time its silence is a problem."""
+"""A relay's silence becomes a problem after this long. It usually accepts us within 2 s."""
 
 DIAL_LIMIT_S = 30.0
-"""The child ends each dial sooner. This limit is for a child that hangs."""
+"""The time limit of a dial if the child hangs. A working child ends each dial sooner."""
 
 STOP_TIMEOUT_S = 1.0
 """The child is killed if it has not said goodbye to its peers by then."""
 
 KEYS_CACHED = 4096
-"""Decoding a peer id is slow in Python, and the keys of all members are needed often."""
+"""The size of the cache of members' keys, which are needed often and are slow to decode."""
 
 NOT_INSTALLED = (
     "the package iroh is not installed, and exists only for Linux with glibc 2.28 or newer and for "
@@ -69,7 +72,7 @@ class OwnRelays:
     """The meeting points on the run's own machines."""
 
     urls: Mapping[str, str] = field(default_factory=dict)
-    """The URL on loopback that leads to each one, by its peer id."""
+    """The loopback URL that leads to each meeting point, by its peer id."""
     mirrors: Sequence[Mirror] = ()
     outer_hosts: Sequence[str] = ()
     """See `messages.Configure`."""
@@ -81,13 +84,14 @@ class TunnelPath:
 
     peer: str
     relay: str | None
-    """None if it is direct. Otherwise a URL that the run names, or a meeting point's peer id."""
+    """None for a direct path, and otherwise a URL that the run names or a meeting point's peer
+    id."""
     relayed_s: float
     round_trip_ms: int
 
 
 class Tunnel:
-    """A supervised tunnel. It works while `run` is running."""
+    """A supervised tunnel process. It works only while `run` is running."""
 
     def __init__(
         self,
@@ -96,13 +100,14 @@ class Tunnel:
         listen: tuple[str, int],
         target: tuple[str, int] | None,
     ) -> None:
-        """`listen` is the UDP address to bind, and `target` the TCP address of our p2pd."""
+        """Prepares a tunnel that binds the UDP address `listen`, and leads to our p2pd at
+        `target`."""
         self.urls = tuple(urls)
         self.is_installed = importlib.util.find_spec("iroh") is not None
         self.report = Report()
         """The child's newest report, or an empty one while there is no child."""
         self.legs: Mapping[str, TunnelPath] = {}
-        """The paths by the multiaddr at which p2pd sees each tunnelled connection."""
+        """The path of each tunnelled connection, by the multiaddr at which p2pd sees it."""
         self.pid: int | None = None
         self._new_sent_bytes = 0
         self._new_received_bytes = 0
@@ -146,7 +151,7 @@ class Tunnel:
         return self._path_of(links[-1]) if links else None
 
     def set_members(self, peers: Iterable[str]) -> None:
-        """Frees these peers from the limits on strangers."""
+        """Names the admitted peers, which are exempt from the limits on strangers."""
         members = frozenset(peers)
         if members != self._members:
             self._members = members
@@ -179,8 +184,10 @@ class Tunnel:
         self._send(messages.HangUp(_key_of(peer)))
 
     async def take_traffic(self) -> tuple[int, int]:
-        """Returns the bytes sent and received since the last call, by a fresh report if one comes
-        soon. They include the packets' headers."""
+        """Returns the bytes sent and received since the last call, including the packets' headers.
+
+        It waits briefly for a fresh report from the child.
+        """
         if self._input:
             self._has_reported.clear()
             self._send(messages.Poll())
@@ -241,6 +248,7 @@ class Tunnel:
         return f"the tunnel's process {how}{last_words}, and is started again"
 
     async def _poll(self, child: asyncio.subprocess.Process) -> None:
+        """Polls the child for reports, and kills it if it stays silent for too long."""
         silence = Silence(child.pid)
         while silence.charged_s <= SILENT_POLLS_MAX * POLL_S:
             self._has_answered = False
@@ -255,12 +263,14 @@ class Tunnel:
             child.kill()
 
     async def _read_errors(self, errors: asyncio.StreamReader) -> None:
+        """Logs the child's stderr, and keeps the last line to explain its exit."""
         while text := (await errors.read(1 << 16)).decode(errors="replace"):
             log.debug("tunnel: %s", text)
             lines = [line.strip(" |+-") for line in text.splitlines()]
             self._last_words = next(filter(None, reversed(lines)), self._last_words)[:200]
 
     def _take(self, line: bytes) -> None:
+        """Handles one line of the child's output."""
         try:
             message = messages.decode(line)
         except ValueError:  # A library has printed it.
@@ -275,7 +285,8 @@ class Tunnel:
     def _take_report(self, report: Report) -> None:
         self._new_sent_bytes += report.sent_bytes - self.report.sent_bytes
         self._new_received_bytes += report.received_bytes - self.report.received_bytes
-        if not self.report.port and self._start.listen_port not in (0, report.port):
+        is_first_report = not self.report.port
+        if is_first_report and self._start.listen_port not in (0, report.port):
             log.warning(
                 "UDP port %d is in use, so the tunnel listens on %d",
                 self._start.listen_port,
@@ -301,6 +312,7 @@ class Tunnel:
         self._dials.clear()
 
     def _tell_of_problem(self) -> None:
+        """Logs a new problem once, and logs when the tunnel works again."""
         problem = self.problem
         if problem and problem != self._told_problem:
             log.warning("%s; meanwhile this node makes new connections without a tunnel", problem)
@@ -311,7 +323,8 @@ class Tunnel:
 
     def _configure(self) -> None:
         own = self._own_relays
-        mirrors = [*own.mirrors, *filter(None, map(_mirror_named_by, self.urls))]
+        named_mirrors = filter(None, map(_mirror_named_by, self.urls))
+        mirrors = [*own.mirrors, *named_mirrors]
         settings = messages.Configure(
             relays=[*map(_without_mirror, self.urls), *own.urls.values()],
             mirrors=[(_key_of(each.peer), each.host, str(each.port)) for each in mirrors],
@@ -326,6 +339,7 @@ class Tunnel:
             self._input.write(messages.encode(message))
 
     def _explained(self, answer: messages.Dialed) -> str:
+        """Returns why a dial failed, adding the likely cause if only the peer was silent."""
         failure = answer.failure
         if self.home_relay and answer.has_timed_out:
             return f"the relay answers, but the peer gives {failure}: it is off, or has no tunnel"
@@ -340,7 +354,7 @@ class Tunnel:
         )
 
     def _name_of(self, reported_url: str) -> str:
-        """Returns our name for a relay. A link without a path yet is taken to use the first."""
+        """Returns our name for a relay. A link that has no path yet is assumed to use the first."""
         names = {_without_mirror(url): url for url in self.urls}
         names |= {url: peer for peer, url in self._own_relays.urls.items()}
         return names.get(reported_url) or next(iter(names.values()), "a former relay")
@@ -358,7 +372,7 @@ async def running_tunnel(tunnel: Tunnel) -> AsyncIterator[Tunnel]:
 
 
 async def _spawn(prefix: Sequence[str] = ()) -> asyncio.subprocess.Process:
-    """Starts the child. Tests put it into a network namespace by a `prefix`."""
+    """Starts the child. Tests use `prefix` to put it into a network namespace."""
     # iroh would send its probes of a relay through a proxy, but never the traffic itself.
     environment = {k: v for k, v in os.environ.items() if not k.lower().endswith("_proxy")}
     return await asyncio.create_subprocess_exec(
@@ -374,6 +388,7 @@ async def _spawn(prefix: Sequence[str] = ()) -> asyncio.subprocess.Process:
 
 
 async def _stop(child: asyncio.subprocess.Process) -> None:
+    """Closes the child's input so that it says goodbye, and kills it if it does not exit."""
     assert child.stdin
     child.stdin.close()
     try:
@@ -388,6 +403,7 @@ async def _stop(child: asyncio.subprocess.Process) -> None:
 
 
 def _mirror_named_by(url: str) -> Mirror | None:
+    """Returns the mirror that a relay's URL names in its `#PEER` suffix, if any."""
     parts = urlsplit(url)
     if parts.hostname and parts.port and public_key_of(parts.fragment):
         return Mirror(parts.fragment, parts.hostname, parts.port)
