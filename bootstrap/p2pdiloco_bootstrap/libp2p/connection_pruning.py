@@ -22,8 +22,10 @@ POLL_S = 2.0
 """The interval between polls of interfaces and connections, which take a millisecond."""
 
 DIRECT_RETRY_S = (20.0, 600.0)
-"""The first and longest delay before another direct dial. A dial may fail by chance, but each
-attempt interrupts the relayed transfers."""
+"""The first and the longest delay before another direct dial.
+
+A dial may fail by chance and is worth repeating, but each attempt interrupts the relayed transfers.
+"""
 
 
 async def close_dead_links(
@@ -34,13 +36,14 @@ async def close_dead_links(
     while True:
         try:
             now = {str(each.ip) for each in interfaces.local_interfaces()}
-            lost, before = before - now, now
+            lost = before - now
+            before = now
             if lost:
                 log.info("this machine lost its address %s", ", ".join(sorted(lost)))
                 async with asyncio.TaskGroup() as tasks:
                     for peer in await control.connections():
                         tasks.create_task(close_if_dead(peer), name="is it dead")
-        except* OSError as errors:  # no file can be opened, or p2pd is gone: `Host.watch` tells
+        except* OSError as errors:  # No file can be opened, or p2pd is gone; see `Host.watch`.
             log.debug("cannot look after connections: %s", errors.exceptions[0])
         await asyncio.sleep(POLL_S)
 
@@ -50,8 +53,10 @@ async def replace_relayed_links(
     addresses_of: Callable[[str], Sequence[str]],
     connect: Callable[[str], Awaitable[None]],
 ) -> None:
-    """Keeps replacing circuits to peers that can be dialed, or share a VPN. A tunnel finds such
-    paths by itself."""
+    """Keeps replacing circuits with direct connections, to peers that are public or on our VPN.
+
+    Tunnelled connections are left alone, since a tunnel finds such paths by itself.
+    """
     tries = Backoff(*DIRECT_RETRY_S)
     while True:
         await asyncio.sleep(POLL_S)
@@ -61,10 +66,11 @@ async def replace_relayed_links(
             relayed = [peer for peer in connected if multiaddrs.only_circuits(connected[peer])]
             if not relayed:
                 continue
-            ours = await control.addresses(), interfaces.local_interfaces()
+            our_addresses = await control.addresses()
+            our_interfaces = interfaces.local_interfaces()
             for peer in relayed:
                 theirs = addresses_of(peer)
-                is_near = interfaces.shares_private_network(theirs, *ours)
+                is_near = interfaces.shares_private_network(theirs, our_addresses, our_interfaces)
                 if tries.over(PeerId(peer), now) and (is_near or _is_dialable(theirs)):
                     tries.begin(PeerId(peer), now)
                     log.info("dialing %s, instead of its relay", short_id(peer))

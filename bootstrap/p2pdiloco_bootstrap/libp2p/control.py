@@ -81,12 +81,14 @@ class P2pdClient:
     async def _query(
         self, kind: str, timeout_s: float | None = CONTROL_TIMEOUT_S, **fields: Any
     ) -> Any:
+        """Sends a request, closes the connection, and returns the response."""
         async with asyncio.timeout(timeout_s):
             response, (_, writer) = await self._send(kind, **fields)
             writer.transport.abort()
         return response
 
     async def _send(self, kind: str, **fields: Any) -> tuple[Any, Stream]:
+        """Sends a request on a new connection, and returns the response and the open connection."""
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.Type.Value(kind), **fields)
         try:
             stream = await asyncio.open_unix_connection(self._path)
@@ -113,4 +115,5 @@ async def _round_trip(stream: Stream, request: Any) -> Any:
 
 
 def _texts(encoded: Sequence[bytes]) -> list[str]:
-    return [text for address in encoded if (text := multiaddrs.decode(address))]
+    """Decodes multiaddrs, leaving out those that cannot be decoded."""
+    return list(filter(None, map(multiaddrs.decode, encoded)))

@@ -1,4 +1,4 @@
-"""Paths of the sockets between a host and its p2pd, and their cleanup."""
+"""Chooses the paths of the sockets between a host and its p2pd, and cleans them up."""
 
 import os
 import secrets
@@ -12,10 +12,16 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 
 _SOCKET_PREFIX_BYTES_MAX = 75
-"""macOS allows 103 bytes in the path of a unix socket, Linux 107; hivemind's name takes 26."""
+"""The longest prefix of a socket's path.
+
+macOS allows 103 bytes in the whole path and Linux 107, of which hivemind's file name takes 26.
+"""
 
 SHARED_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
-"""Tried before the environment variables, on which a node and its script may disagree."""
+"""The fallback folders for sockets.
+
+They are tried before those in environment variables, on which a node and its script may disagree.
+"""
 _FOLDER_VARIABLES = ("XDG_RUNTIME_DIR", "TMPDIR")
 
 
@@ -36,10 +42,14 @@ def socket_prefix(identity_path: Path) -> Iterator[str]:
 
 
 def socket_directory(identity_path: Path) -> Path:
-    """Returns the directory of the identity's sockets, or the first that can hold them. Raises
-    UserError if there is none."""
-    own, places = identity_path.parent.resolve(), _places(identity_path)
-    if existing := sockets_of(identity_path):
+    """Returns the directory that has the identity's sockets, or else the first that can hold them.
+
+    Raises UserError if there is no such directory.
+    """
+    own = identity_path.parent.resolve()
+    places = _places(identity_path)
+    existing = sockets_of(identity_path)
+    if existing:
         return existing[0].parent
     for place in places:
         if holds_sockets(place if place == own else place.parent):
@@ -51,14 +61,18 @@ def socket_directory(identity_path: Path) -> Path:
 
 
 def sockets_of(identity_path: Path) -> list[Path]:
-    """Returns the identity's sockets that exist, in places that no other user could have made."""
+    """Returns the identity's existing sockets, ignoring places that another user could have
+    made."""
     own = identity_path.parent.resolve()
     places = (place for place in _places(identity_path) if place == own or _is_private(place))
     return [path for place in places for path in _sockets_in(place, identity_path.stem)]
 
 
 def holds_sockets(folder: Path) -> bool:
-    """Tries to make a private socket. exFAT, Windows drives in WSL and many shares refuse."""
+    """Whether a private socket can be made in the folder.
+
+    exFAT, Windows drives in WSL and many network shares do not allow that.
+    """
     path = folder / f"probe-{secrets.token_hex(6)}.sock"
     try:
         with socket.socket(socket.AF_UNIX) as probe:
@@ -85,7 +99,7 @@ def remove_leftovers(identity_path: Path) -> None:
 
 
 def _places(identity_path: Path) -> list[Path]:
-    """The directories whose paths are short enough, best first."""
+    """Returns the candidate directories whose paths are short enough, best first."""
     own = identity_path.parent.resolve()
     name = f"p2pdiloco-{os.getuid()}-{blake2b(bytes(own), digest_size=6).hexdigest()}"
     folders = (*SHARED_FOLDERS, *(os.environ.get(each, "") for each in _FOLDER_VARIABLES))
@@ -106,6 +120,7 @@ def _private_directory(directory: Path) -> Iterator[None]:
 
 
 def _is_private(directory: Path) -> bool:
+    """Whether this is a real directory of ours to which no other user has access."""
     try:
         found = directory.lstat()
     except OSError:

@@ -1,4 +1,7 @@
-"""hivemind's DHT node and client on our p2pd, with translated errors."""
+"""Runs hivemind's DHT node and client on our own p2pd, and translates their errors.
+
+It also patches the places where hivemind would log tracebacks or lose the DHT.
+"""
 
 import asyncio
 import logging
@@ -31,12 +34,13 @@ with warnings.catch_warnings():
 log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
-"""The timeout of a DHT call on fast links. A hung peer delays a store by two of them."""
+"""The timeout of a DHT call on fast links. A hung peer delays a store by twice this."""
 
 CALLS_IN_A_ROW = 4
+"""The number of consecutive DHT calls that the timeout of a look-up or a store allows for."""
 
 CALL_BYTES = 400
-"""Each DHT call opens a stream, names its protocol, and closes it again."""
+"""The overhead of a DHT call, which opens a stream, names its protocol and closes it again."""
 
 _take_stream = original(ControlClient, "_handler")
 _answer_ping = original(DHTProtocol, "rpc_ping")
@@ -44,8 +48,11 @@ _answer_ping = original(DHTProtocol, "rpc_ping")
 
 @wraps(_take_stream)
 async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> None:
-    """Wraps hivemind's stream handler, whose task nobody awaits. It would log a traceback for a
-    stream that arrives while its handler is removed or p2pd is killed."""
+    """Wraps hivemind's stream handler, whose task nobody awaits.
+
+    The original logs a traceback for a stream that arrives while its handler is being removed, or
+    while p2pd is killed.
+    """
     try:
         await _take_stream(self, reader, writer)
     except (DispatchFailure, EOFError, OSError) as error:
@@ -55,8 +62,11 @@ async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> N
 
 @wraps(_answer_ping)
 async def answer_ping(self: Any, request: Any, context: Any) -> Any:
-    """Treats a peer with a malformed node id as a client. hivemind also pings itself for each store
-    and find, in unawaited tasks, so such ids could fill the log with tracebacks."""
+    """Answers a ping, treating a peer with a malformed node id as a client.
+
+    hivemind also calls this for each store and find, in tasks that nobody awaits, so such ids could
+    fill the log with tracebacks.
+    """
     if len(request.peer.node_id) != DHTID.HASH_NBYTES:
         request = dht_pb2.PingRequest(validate=request.validate)
     return await _answer_ping(self, request, context)
@@ -73,8 +83,10 @@ use_hivemind_log_handler("nowhere")
 
 
 class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
-    """Hides cancelled calls from hivemind's reader task. Setting the result of a call that was just
-    cancelled would end that task, and with it the DHT."""
+    """Hides cancelled calls from hivemind's reader task.
+
+    Setting the result of a call that was just cancelled would end that task, and with it the DHT.
+    """
 
     def __contains__(self, call: object) -> bool:
         return super().__contains__(call) and not self[cast(UUID, call)].done()
@@ -84,16 +96,19 @@ class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
 async def p2p_client(
     sockets: str, handshakes: Handshakes | None = None, throttle: Throttle | None = None
 ) -> AsyncIterator[Any]:
-    """hivemind's client of our p2pd, with its own socket beside p2pd's. With `handshakes`, only
-    members get and may make calls, so nobody else enters the DHT's routing table either."""
-    passage = throttle or Throttle()
+    """Yields hivemind's client of our p2pd, which has its own socket beside p2pd's.
+
+    With `handshakes`, calls go only to and from members, so nobody else enters the DHT's routing
+    table either. `throttle` paces and counts the calls' bytes.
+    """
+    meter = throttle or Throttle()
 
     async def sent(message: Any) -> Any:
-        await passage.send(CALL_BYTES + message.ByteSize())
+        await meter.send(CALL_BYTES + message.ByteSize())
         return message
 
     def received(message: Any) -> Any:
-        passage.count_read(CALL_BYTES + message.ByteSize())
+        meter.count_read(CALL_BYTES + message.ByteSize())
         return message
 
     class LocalP2P(P2P):  # type: ignore[misc]  # hivemind has no types
@@ -133,7 +148,8 @@ async def p2p_client(
 @contextmanager
 def _closing_connections(connector: Any) -> Iterator[None]:
     """Closes the connections that hivemind leaves open if p2pd dies before it has answered."""
-    connect, writers = connector.open_connection, list[asyncio.StreamWriter]()
+    connect = connector.open_connection
+    writers = list[asyncio.StreamWriter]()
 
     async def open_connection() -> Any:
         reader, writer = await connect()
@@ -150,7 +166,7 @@ def _closing_connections(connector: Any) -> Iterator[None]:
 
 @asynccontextmanager
 async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
-    """A DHT node without neighbours yet; `call_ping` to a peer makes the two know each other."""
+    """Yields a DHT node without neighbours. A `call_ping` to a peer introduces the two."""
     async with asyncio.timeout(CONTROL_TIMEOUT_S):
         creating = DHTNode.create(
             p2p,
@@ -163,26 +179,29 @@ async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
     try:
         yield node
     finally:
-        # not node.shutdown(): it would only tell p2pd, which ends now or has ended, to forget us
+        # `node.shutdown()` would only tell p2pd to forget us, and p2pd is ending anyway.
         node.is_alive = False
         if node.cache_refresh_task is not None:
             node.cache_refresh_task.cancel()
 
 
 def allow_for(node: Any, round_trip_s: float) -> None:
-    """Extends the timeout of DHT calls, which is one for all peers, for the slowest of them."""
+    """Extends the timeout of DHT calls to suit the slowest peer, since all peers share it."""
     node.protocol.wait_timeout = DHT_WAIT_S + TRIPS * round_trip_s
 
 
 def search_timeout_s(node: Any, base_s: float) -> float:
-    """Returns the timeout of a look-up or a store, which makes some calls in a row."""
+    """Returns the timeout of a look-up or a store, which makes several calls in a row."""
     return base_s + CALLS_IN_A_ROW * float(node.protocol.wait_timeout)
 
 
 def note_lost_connection(task: asyncio.Task[None]) -> None:
     """Retrieves the connection reset that a killed p2pd causes in hivemind's unawaited tasks.
-    `Host.watch` reports that p2pd is gone."""
-    if not task.cancelled() and isinstance(error := task.exception(), OSError):
+
+    It is only logged for debugging, since `Host.watch` reports that p2pd is gone.
+    """
+    error = None if task.cancelled() else task.exception()
+    if isinstance(error, OSError):
         log.debug("the connection to p2pd broke: %s", error)
 
 

@@ -1,7 +1,8 @@
 """Remembers the addresses of peers, and dials each by the best path.
 
-The order is direct TCP, a direct tunnel, a circuit through one of the run's own relays, and last a
-tunnel that stays relayed, which may burden a free relay.
+In order of preference, the paths are direct TCP, a direct tunnel, a circuit through one of the
+run's own relays, and a tunnel that stays relayed. That comes last because it may burden a free
+relay.
 """
 
 import asyncio
@@ -20,21 +21,27 @@ CONNECT_TIMEOUT_S = 8.0
 """The timeout for dialing all of a peer's addresses on a fast link, relayed ones included."""
 
 HEAD_START_S = 0.5
-"""Relays are dialed this much later. p2pd waits as long for a public address, but lets a relay race
-a VPN's address, and keeps the winner."""
+"""Circuits and tunnels are dialed this much later than direct addresses.
+
+p2pd gives a public address the same head start by itself, but it lets a relay race a VPN's address,
+and keeps the winner.
+"""
 
 TUNNEL_HEAD_START_S = 1.0
-"""Circuits are dialed this much later than the tunnel. `path_upgrades` replaces one that wins."""
+"""Circuits are dialed this much later than the tunnel.
+
+If a circuit still wins, `path_upgrades` replaces it later.
+"""
 
 ADDRESS_BOOK_PEERS = 4096
-"""Peers whose addresses we remember; those not heard of for longest go first."""
+"""The most peers whose addresses we remember. The least recently heard of are dropped first."""
 
 TUNNEL = "tunnel"
-"""Stands for the tunnel among the addresses that a failed dial lists."""
+"""The key for the tunnel among the addresses that a failed dial lists."""
 
 
 class Dialer:
-    """Dials peers. The `configured` addresses are tried beside any that are learnt later."""
+    """Dials peers. Their `configured` addresses are tried along with any that are learnt later."""
 
     def __init__(
         self,
@@ -44,7 +51,7 @@ class Dialer:
         tunnel: Tunnel | None = None,
     ) -> None:
         self.failures: OrderedDict[str, str] = OrderedDict()
-        """Why the last dial of a peer has failed, in one line."""
+        """Why the last dial of each unreachable peer has failed, in one line."""
         self._control = control
         self._round_trips = round_trips
         self._configured = configured
@@ -69,11 +76,11 @@ class Dialer:
         return self._learnt.get(peer) or self._configured.get(peer, ())
 
     def has_tunnel(self, peer: str) -> bool:
-        """A peer is taken to have a tunnel unless its record says that it has none."""
+        """Whether the peer has a tunnel, which we assume unless its record says otherwise."""
         return peer not in self._without_tunnel
 
     async def connect(self, peer: str) -> None:
-        """Dials `peer` at all addresses known. ConnectionError names the reason for each."""
+        """Dials `peer` at all known addresses. Raises ConnectionError with the reason for each."""
         known = list(dict.fromkeys((*self.latest(peer), *self._configured.get(peer, ()))))
         try:
             if self._tunnel and self.has_tunnel(peer):
@@ -88,21 +95,24 @@ class Dialer:
         self.failures.pop(peer, None)
 
     async def _connect_by_p2pd(self, peer: str, known: Sequence[str]) -> None:
+        """Dials the direct addresses, and after their head start the circuits too."""
         direct = [address for address in known if not multiaddrs.is_relayed(address)]
         direct_failures: list[OSError] = []
         if direct and direct != known:
             try:
                 return await self._dial(peer, direct, HEAD_START_S)
-            except OSError as error:  # after a timeout, p2pd continues this dial
+            except OSError as error:  # After a timeout, p2pd continues this dial.
                 direct_failures.append(error)
         try:
             await self._dial_patiently(peer, known)
-        except ConnectionError as error:  # of an address that has just failed, it says "backoff"
+        except ConnectionError as error:
+            # For an address that has just failed, p2pd says only "backoff", so we add the reason.
             raise combined(error, *direct_failures) from error
 
     async def _connect_with_tunnel(self, peer: str, known: Sequence[str], tunnel: Tunnel) -> None:
+        """Dials the direct addresses, and after their head start races the tunnel against p2pd."""
         direct = [address for address in known if not multiaddrs.is_relayed(address)]
-        with suppress(OSError):  # It returns at once if the peer is connected.
+        with suppress(OSError):  # This dial returns at once if the peer is already connected.
             return await self._dial(peer, direct, HEAD_START_S)
         connected = await self._control.connections()
         prefers_circuits = has_open_circuit(known, connected)
@@ -138,6 +148,7 @@ class Dialer:
             await self._control.connections()  # The host's last known paths now include this one.
 
     async def _dial_patiently(self, peer: str, addresses: Sequence[str]) -> None:
+        """Dials with the full timeout, extended for the peer's round-trip time."""
         timeout_s = self._round_trips.timeout_s(peer, CONNECT_TIMEOUT_S)
         try:
             await self._dial(peer, addresses, timeout_s)
@@ -147,7 +158,7 @@ class Dialer:
     async def _dial(self, peer: str, addresses: Sequence[str], timeout_s: float) -> None:
         encoded = []
         for address in addresses:
-            with suppress(UserError):  # written by another peer: a strange one is just not used
+            with suppress(UserError):  # Another peer wrote the address, so a bad one is skipped.
                 encoded.append(multiaddrs.encode(address))
         async with asyncio.timeout(timeout_s):
             await self._control.connect(peer, encoded)
@@ -172,7 +183,7 @@ def has_open_circuit(addresses: Sequence[str], connected: Mapping[str, Sequence[
 
 
 async def _first_success(*dials: Awaitable[None]) -> None:
-    """Returns when one dial succeeds. ConnectionError has the reasons of all, in their order."""
+    """Returns once any dial succeeds. Otherwise raises ConnectionError with all their reasons."""
     errors: dict[int, ConnectionError] = {}
 
     async def attempt(number: int, dial: Awaitable[None]) -> None:

@@ -37,26 +37,36 @@ with warnings.catch_warnings():
 log = logging.getLogger(__name__)
 
 NUM_SHARDS = 16
-"""Keys per run. A thousand members are then 62 records or 25 KB per key, one small answer each."""
+"""The DHT keys of a run. A thousand members make 62 records or 25 KB per key, a small answer."""
 
 RECORD_LIFETIME_S = 600.0
-"""Long beside the half hour a DHT may be without a reader, short beside a night: a node that left
-without goodbye is forgotten in ten minutes."""
+"""The lifetime of a record. A node that left without a goodbye is forgotten after this long."""
 
 OUTLIVE_S = 0.001
-"""The DHT keeps the record that expires last. Ours outlives that of another session by this much,
-so that it is taken even if that session's clock was ahead."""
+"""Our record expires this much later than that of another session with our key.
+
+The DHT keeps the record that expires last, so ours is accepted even if that session's clock was
+ahead.
+"""
 
 ADDRESSES_MAX = 16
+"""The most addresses in a record."""
 ROLES_MAX = 8
+"""The most roles in a record, and the most relays that it names."""
 
 RELAY_ROLE = "relay"
 
 DHT_TIMEOUT_S = 10.0
-"""The timeout of one store or look-up of all shards, beside four calls. 30 ms is usual."""
+"""The base timeout of a store, or of a look-up of all shards. They usually take 30 ms.
+
+`search_timeout_s` adds the time of the calls that they make.
+"""
 
 CLOCK_TOLERANCE_S = 5.0
-"""Latency and drift explain less than this, and ten-minute records tolerate much more."""
+"""A larger difference from the peers' clocks gives a warning.
+
+Latency and drift explain less than this, and ten-minute records tolerate much more.
+"""
 
 _PEERS_ASKED_FOR_TIME = 5
 
@@ -72,23 +82,27 @@ class Announcement:
     """Seconds since 1970 by the member's own clock."""
     expires_at: float
     credential: object = None
-    """In a members-only run; see `Gate.record_proof`."""
+    """The member's proof of admission, in a members-only run; see `Gate.record_proof`."""
     via: tuple[str, ...] = ()
-    """The relays that carry some of its connections. Earlier releases name none."""
+    """The relays that carry some of the member's connections. Earlier releases name none."""
     uplink: float = 0.0
-    """Its measured bytes per second, which those it relays for share. It is 0 if unknown."""
+    """The member's measured uplink in bytes per second, or 0. Those it relays for share it."""
     has_tunnel: bool = False
-    """A record names no relays, so it cannot lead a node to a server that its run does not name."""
+    """Whether the member has a tunnel.
+
+    The record does not name the tunnel's relay, so it cannot lead a node to a foreign server.
+    """
     session: Session | None = None
 
     def depends_on(self, relay: str) -> bool:
-        """Whether it would lose members without this relay, having no other."""
+        """Whether the member uses this relay and has no other, and so would be cut off without
+        it."""
         return relay in self.via and multiaddrs.relays_in(self.addresses) == (relay,)
 
 
 @dataclass(frozen=True, slots=True)
 class ClockOffset:
-    """The lead of the peers' clocks over ours: the median over `num_peers`."""
+    """How far the peers' clocks are ahead of ours, as the median over `num_peers`."""
 
     offset_s: float
     num_peers: int
@@ -106,19 +120,21 @@ class ClockOffset:
 
 
 class DiscoveryWarnings:
-    """Warns of a failing DHT and of a wrong clock when they begin, and not at every look."""
+    """Warns once when the DHT begins to fail or the clock goes wrong, instead of at every poll."""
 
     def __init__(self) -> None:
         self._is_failing = False
         self._is_clock_wrong = False
 
     def failed(self, error: Exception, host: Host) -> None:
-        """A silent p2pd is reported as such, and is no fault of the DHT."""
+        """Notes a failed DHT operation. A silent p2pd is reported elsewhere, so it gives no
+        warning."""
         if not (self._is_failing or host.is_silent):
             log.warning("discovery: %s", str(error) or "no answer from the DHT in time")
             self._is_failing = True
 
     def succeeded(self, offset: ClockOffset | None) -> None:
+        """Notes a successful DHT operation, and warns if our clock has become wrong."""
         self._is_failing = False
         if offset is None:
             return
@@ -129,7 +145,7 @@ class DiscoveryWarnings:
 
 
 class Discovery:
-    """The members of one run, as one host reads and writes them."""
+    """Writes this host's record to the DHT, and reads those of the run's other members."""
 
     def __init__(self, host: Host, run_id: str) -> None:
         self._host = host
@@ -141,7 +157,7 @@ class Discovery:
     async def announce(
         self, roles: Sequence[str] = (), lifetime_s: float = RECORD_LIFETIME_S
     ) -> bool:
-        """Writes or renews our record; False when no node (not even ours) took it."""
+        """Writes or renews our record. Returns False if no node, not even ours, has stored it."""
         self._roles = roles
         key_use = self._host.key_use
         other = await self._record_of_other_session()
@@ -151,11 +167,11 @@ class Discovery:
         key_use.answer(other.session)
         try:
             return await self._store(roles, max(expires_at, other.expires_at + OUTLIVE_S))
-        finally:  # A node may stop on this verdict, so its twin gets our answer first.
+        finally:  # Our node may stop once it learns of the twin, so we write our answer first.
             key_use.judge(other.session, other.announced_at)
 
     async def _record_of_other_session(self) -> Announcement | None:
-        """Returns the record of our key, if an earlier life or a twin has written it."""
+        """Returns the record of our key, if an earlier process or a twin has written it."""
         token = self._host.key_use.session.token
         with suppress(TimeoutError):
             for record in await self._read([_shard_of(self._host.peer_id)]):
@@ -168,13 +184,15 @@ class Discovery:
         addresses = (await self._host.addresses())[:ADDRESSES_MAX]
         fields: dict[str, object] = {"addresses": addresses, "roles": list(roles), "at": now}
         fields["session"] = list(self._host.key_use.session)
-        if via := await self._host.relays_in_use():
+        via = await self._host.relays_in_use()
+        if via:
             fields["via"] = list(via[:ROLES_MAX])
         if self._host.uplink:
             fields["uplink"] = round(self._host.uplink)
         if self._host.tunnel and self._host.tunnel.is_installed:
             fields["tunnel"] = True
-        if gate := self._host.gate:
+        gate = self._host.gate
+        if gate:
             fields["credential"] = gate.record_proof()
         content = msgpack.packb(fields)
         peer = self._host.peer_id
@@ -183,7 +201,7 @@ class Discovery:
             return bool(await self._host.dht.store(key, content, expires_at, subkey=peer))
 
     async def announce_again(self) -> None:
-        """Renews our record, if there is one: our addresses have changed."""
+        """Renews our record after our addresses have changed, if we have announced one before."""
         if self._roles is not None:
             await self.announce(self._roles)
 
@@ -195,18 +213,21 @@ class Discovery:
             try:
                 stored = await self.announce(roles)
                 problems.succeeded(await self.clock_offset())
-            except OSError as error:  # the DHT is slow, or p2pd is gone, which `Host.watch` tells
+            except (
+                OSError
+            ) as error:  # the DHT is slow, or p2pd is gone, which `Host.watch` reports.
                 problems.failed(error, self._host)
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 
     async def members(self) -> tuple[Announcement, ...]:
         """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
-        A members-only run leaves out peers that were never invited, or are revoked.
 
-        The host remembers their addresses, so that they can be dialed from now on, and uses the
-        relays among them.
+        A members-only run leaves out peers that were never invited, or are revoked. The host
+        remembers the members' addresses, so that they can be dialed from now on, and uses the
+        dedicated relays among them.
         """
-        members, host = await self._read(range(NUM_SHARDS)), self._host
+        members = await self._read(range(NUM_SHARDS))
+        host = self._host
         host.use_relays([member.peer for member in members if RELAY_ROLE in member.roles])
         dependents = {member.peer for member in members if member.depends_on(host.peer_id)}
         if host.tunnel and host.tunnel.urls:  # Tunnels would meet at those relays without us.
@@ -217,16 +238,20 @@ class Discovery:
         return members
 
     async def look_up_relays(self) -> None:
-        """Reads the uplinks of the relays in use, which costs a fraction of `members`."""
-        if shards := {_shard_of(relay) for relay in await self._host.relays_in_use()}:
+        """Reads the uplinks of the relays in use, which is much cheaper than calling `members`."""
+        shards = {_shard_of(relay) for relay in await self._host.relays_in_use()}
+        if shards:
             self._known |= {member.peer: member for member in await self._read(sorted(shards))}
             self._host.relay_loads = _relay_loads(self._known.values())
 
     async def _read(self, shards: Iterable[int]) -> tuple[Announcement, ...]:
+        """Returns the admitted members in these shards, and has the host remember their
+        addresses."""
         keys = [self._key(shard) for shard in shards]
         async with asyncio.timeout(search_timeout_s(self._host.dht, DHT_TIMEOUT_S)):
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
-        gate, listed = self._host.gate, _members_in(found.values())
+        gate = self._host.gate
+        listed = _members_in(found.values())
         invited = (m for m in listed if not gate or gate.accepts_record(m.peer, m.credential))
         members = tuple(sorted(invited, key=lambda member: member.peer))
         for member in members:
@@ -238,12 +263,13 @@ class Discovery:
         await self._read([_shard_of(peer)])
 
     async def clock_offset(self) -> ClockOffset | None:
-        """Asks a few neighbours in the DHT for the time; None when nobody answers."""
+        """Asks a few neighbours in the DHT for the time. Returns None if nobody answers."""
         protocol = self._host.dht.protocol
         peers = list(protocol.routing_table.uid_to_peer_id.values())[:_PEERS_ASKED_FOR_TIME]
         async with asyncio.TaskGroup() as group:
             asked = [group.create_task(_time_ahead(protocol, peer)) for peer in peers]
-        offsets = [offset for task in asked if (offset := task.result()) is not None]
+        answers = (task.result() for task in asked)
+        offsets = [offset for offset in answers if offset is not None]
         return ClockOffset(statistics.median(offsets), len(offsets)) if offsets else None
 
     def _key(self, shard: int) -> str:
@@ -270,7 +296,10 @@ def _shard_of(peer: str) -> int:
 
 
 def credential_in(member: Announcement) -> Credential | None:
-    """Returns that of one of `Discovery.members`, which the gate has checked in a run with one."""
+    """Returns the credential of a member from `Discovery.members`, or None if it has none.
+
+    In a members-only run, the gate has already checked it.
+    """
     proof = member.credential
     return unpack_certificate(proof).credential if isinstance(proof, bytes) else None
 
@@ -280,11 +309,13 @@ def _members_in(found: Iterable[Any]) -> Iterable[Announcement]:
         if shard is None or not isinstance(shard.value, dict):
             continue
         for peer, (content, expires_at) in shard.value.items():
-            if member := _member_of(peer, content, expires_at):
+            member = _member_of(peer, content, expires_at)
+            if member:
                 yield member
 
 
 def _member_of(peer: str, content: object, expires_at: float) -> Announcement | None:
+    """Parses a record's content. Returns None if it is malformed."""
     match unpack_or_none(content):
         case {"addresses": [*addresses], "roles": [*roles], "at": float(announced_at), **rest} if (
             len(addresses) <= ADDRESSES_MAX
@@ -316,7 +347,7 @@ def _rate(told: object) -> float:
 
 
 async def _time_ahead(protocol: Any, peer: Any) -> float | None:
-    """Seconds by which the peer's clock is ahead of ours, good to half a round trip."""
+    """Returns how many seconds the peer's clock is ahead of ours, to within half a round trip."""
     request = dht_pb2.PingRequest(peer=protocol.node_info, validate=False)
     asked_at = time.time()
     try:

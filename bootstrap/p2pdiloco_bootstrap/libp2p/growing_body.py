@@ -4,9 +4,9 @@ import asyncio
 
 
 class GrowingBody:
-    """A buffer that one download fills from its start, and that any number of readers follow.
+    """A buffer that one download fills from the start, while any number of readers follow.
 
-    Readers wait only as long as the download lasts, which has a deadline and must call `end`.
+    The download must call `end` when it is over. It has a deadline, so readers never wait for ever.
     """
 
     def __init__(self, num_bytes: int) -> None:

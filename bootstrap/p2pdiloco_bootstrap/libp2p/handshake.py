@@ -1,8 +1,9 @@
 """Exchanges certificates with peers, and disconnects those that have none.
 
-Whichever side first needs to know the other opens the stream, and both then do the same. A peer
-that has restarted therefore asks its callers, who need not notice. p2pd itself accepts anybody, so
-a stranger can hold a connection, and a relay slot with it, until the next sweeps close it.
+The side that first needs to know the other opens the stream, and both then follow the same steps. A
+peer that has restarted therefore asks its callers again, without their having to notice the
+restart. p2pd itself accepts anybody, so a stranger can hold a connection, and a relay slot with it,
+until a sweep closes it.
 """
 
 import asyncio
@@ -29,26 +30,32 @@ log = logging.getLogger(__name__)
 ADMISSION_PROTOCOL = "/p2pdiloco/admission/1"
 
 HANDSHAKE_TIMEOUT_S = 8.0
-"""Three round trips, and a dial that may go through a relay."""
+"""The time limit of a handshake: three round trips, and a dial that may go through a relay."""
 
 REFUSED_S = 2.0
 """A refusal is remembered for this long, so that a stranger's requests cost no more handshakes."""
 
 HANDSHAKES_MAX = 256
-"""The most concurrent handshakes in each direction. A restarted bootstrap peer meets 1,000 members
-in a few seconds."""
+"""The most concurrent handshakes in each direction.
+
+With this many, a restarted bootstrap peer meets 1,000 members in a few seconds.
+"""
 HANDSHAKES_PER_PEER = 2
 
 SWEEP_S = 2.0
+"""How often the connections are searched for strangers."""
 GRACE_S = HANDSHAKE_TIMEOUT_S
 """A peer that is not admitted stays connected for this long, so that it can learn why."""
 
 SPONSOR_RETRY_S = (10.0, 600.0)
+"""The first and the longest pause before a member is asked again to countersign."""
 
 _LENGTH = struct.Struct(">I")
 
 
 class NotAdmitted(ConnectionError):
+    """The peer that we wanted to call is not a member."""
+
     def __init__(self, peer: str, refusal: Refusal) -> None:
         super().__init__(f"{short_id(peer)} is not a member: {refusal.value}")
 
@@ -62,7 +69,7 @@ class Handshakes:
         self._control = control
         self._wanted: asyncio.Queue[str] = asyncio.Queue()
         self._pending: dict[str, asyncio.Future[Refusal | OSError | None]] = {}
-        """The handshakes that we have asked for, which also bounds `_wanted`."""
+        """The handshakes that we have asked for. Their limit also bounds `_wanted`."""
         self._refused: OrderedDict[str, tuple[float, Refusal]] = OrderedDict()
         self._answering: Counter[str] = Counter()
         self._asked_to_sponsor = Backoff(*SPONSOR_RETRY_S)
@@ -76,7 +83,7 @@ class Handshakes:
             raise NotAdmitted(peer, outcome)
 
     async def check(self, peer: str) -> Refusal | None:
-        """Says why a request of `peer` is refused, and counts that."""
+        """Returns why a request from `peer` is refused, and counts the refusal. None admits it."""
         outcome = await self._outcome(peer)
         refusal = Refusal.MISSING if isinstance(outcome, OSError) else outcome
         if refusal:
@@ -89,7 +96,8 @@ class Handshakes:
 
     async def answer(self, info: Any, reader: Any, writer: Any) -> None:
         """Handles a stream that a peer has opened."""
-        peer, answering = info.peer_id.to_base58(), self._answering
+        peer = info.peer_id.to_base58()
+        answering = self._answering
         if answering[peer] >= HANDSHAKES_PER_PEER or answering.total() >= HANDSHAKES_MAX:
             writer.transport.abort()
             return
@@ -98,6 +106,7 @@ class Handshakes:
                 await self._meet(peer, (reader, writer))
 
     async def run(self) -> None:
+        """Carries out the requested handshakes and sweeps for strangers, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._sweep(), name="strangers")
             while True:
@@ -105,6 +114,8 @@ class Handshakes:
                 tasks.create_task(self._call(peer), name=f"handshake with {peer}")
 
     async def _outcome(self, peer: str) -> Refusal | OSError | None:
+        """Returns None if the peer is admitted, after a handshake if needed, and otherwise why
+        not."""
         if self.gate.admits(peer):
             return None
         refused_at, refusal = self._refused.get(peer, (float("-inf"), Refusal.MISSING))
@@ -112,21 +123,24 @@ class Handshakes:
             return refusal
         pending = self._start(peer)
         outcome = await asyncio.shield(pending) if pending else OSError("too many handshakes")
-        return None if self.gate.admits(peer) else outcome or self._known_refusal(peer)
+        if self.gate.admits(peer):
+            return None
+        return outcome or self._known_refusal(peer)
 
     def _known_refusal(self, peer: str) -> Refusal:
-        """Returns why a peer is refused. The handshake's verdict may have brought its
-        revocation."""
+        """Returns why a peer is refused after a handshake, whose verdict may have revoked it."""
         certificate = self.gate.certificates.get(peer)
         return (certificate and self.gate.refusal_of(certificate)) or Refusal.MISSING
 
     def _start(self, peer: str) -> "asyncio.Future[Refusal | OSError | None] | None":
+        """Requests a handshake, and returns its future, or None if too many are pending."""
         if peer not in self._pending and len(self._pending) < HANDSHAKES_MAX:
             self._pending[peer] = asyncio.get_running_loop().create_future()
             self._wanted.put_nowait(peer)
         return self._pending.get(peer)
 
     async def _call(self, peer: str) -> None:
+        """Opens a stream for a requested handshake, and resolves its future."""
         outcome: Refusal | OSError | None = ConnectionError("the network process p2pd has ended")
         try:
             async with asyncio.timeout(self._round_trips.timeout_s(peer, HANDSHAKE_TIMEOUT_S)):
@@ -140,7 +154,9 @@ class Handshakes:
             self._pending.pop(peer).set_result(outcome)
 
     async def _meet(self, peer: str, stream: Stream) -> Refusal | None:
-        (reader, writer), gate = stream, self.gate
+        """Exchanges hellos and verdicts on the stream. Returns why we refuse the peer, if we do."""
+        reader, writer = stream
+        gate = self.gate
         try:
             _write(writer, gates.pack(gates.HELLO, gate.hello()))
             hello = gates.unpack(gates.HELLO, await _read(reader, gates.HELLO_BYTES_MAX))
@@ -158,6 +174,7 @@ class Handshakes:
             writer.close()
 
     def _refuse(self, peer: str, refusal: Refusal) -> Refusal:
+        """Remembers the refusal for `REFUSED_S`, and returns it."""
         self._refused[peer] = asyncio.get_running_loop().time(), refusal
         self._refused.move_to_end(peer)
         if len(self._refused) > HANDSHAKES_MAX:
@@ -165,28 +182,31 @@ class Handshakes:
         return refusal
 
     async def _sweep(self) -> None:
-        """Shakes hands with every connected peer, and disconnects those that are not admitted."""
+        """Starts handshakes with connected strangers, and disconnects those that stay
+        unadmitted."""
         now = asyncio.get_running_loop().time
-        since: dict[str, float] = {}
+        strangers_since: dict[str, float] = {}
         while True:
             await asyncio.sleep(SWEEP_S)
             try:
                 connected = await self._control.connections()
                 strangers = (p for p in connected if not self.gate.admits(p))
-                since = {p: since.get(p, now()) for p in strangers if p not in self.gate.visits}
-                for peer, first_seen in list(since.items()):
+                strangers_since = {
+                    p: strangers_since.get(p, now()) for p in strangers if p not in self.gate.visits
+                }
+                for peer, first_seen in list(strangers_since.items()):
                     if now() < first_seen + self._round_trips.timeout_s(peer, GRACE_S):
                         self._start(peer)
                     else:
-                        del since[peer]
+                        del strangers_since[peer]
                         await self._control.disconnect(peer)
-            except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+            except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
                 log.debug("cannot look for strangers: %s", error)
             else:
                 self._seek_sponsor([PeerId(peer) for peer in connected], now())
 
     def _seek_sponsor(self, connected: list[PeerId], now: float) -> None:
-        """Asks for a new countersignature, as when our sponsor has been revoked."""
+        """Asks one member for a better countersignature, as needed after our sponsor is revoked."""
         asked = self._asked_to_sponsor
         for peer in connected:
             if self.gate.would_sponsor_us(peer) and asked.over(peer, now):

@@ -64,27 +64,33 @@ log = logging.getLogger(__name__)
 HTTP_PROTOCOL = "/p2pdiloco/http/1"
 PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
 HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
-"""The preferred one comes first. Earlier releases speak only the last."""
+"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last."""
 
 PING_TIMEOUT_S = 3.0
-"""A connection is dead if a ping takes this long, beside some round trips."""
+"""A connection counts as dead if a ping takes this long, plus a few round trips."""
 
 RELAYS_MAX = 4
-"""The most dedicated relays that a host uses. Its record has room for no more addresses."""
+"""The most dedicated relays that a host uses, since its record has no room for more addresses."""
 
 CLOSE_TIMEOUT_S = 2.0
 """The timeout of each step of the shutdown."""
 
-ANNOUNCE_POLL_S, ANNOUNCE_RETRY_S = 2.0, 5.0
+ANNOUNCE_POLL_S = 2.0
+"""How often the host checks whether its DHT record is out of date."""
+ANNOUNCE_RETRY_S = 5.0
+"""The wait after a record could not be stored."""
 
 MEMBERS_POLL_S = 0.5
 """The tunnel treats a newcomer as a stranger for at most this long after its admission."""
 
 CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
 CONNECTIONS = 2 * MAX_REQUESTS
-"""Streams served at once, idle ones included; one more is closed unread."""
+"""The most members' streams that are served at once, including idle ones. More are closed."""
 STRANGERS_CONNECTIONS = 128
-"""Streams of peers that are not admitted yet are counted apart, and cannot crowd out members."""
+"""The most streams of peers that are not admitted yet.
+
+They are counted separately, so that they cannot crowd out the members.
+"""
 
 _SERVER_KEEP_ALIVE_S = 30.0
 
@@ -100,7 +106,7 @@ class Directory(Protocol):
 
 
 class Host:
-    """A running host; made by `open_host`."""
+    """A running libp2p host, as `open_host` yields it."""
 
     def __init__(
         self,
@@ -120,11 +126,11 @@ class Host:
         self.last_addresses: tuple[str, ...] = ()
         """The last result of `addresses`."""
         self.num_dependents = 0
-        """The members that have no relay but this host and need one, as the DHT said last."""
+        """The number of members that need this host as their only relay, according to the DHT."""
         self.relay_loads: dict[str, RelayLoad] = {}
-        """The relays in use, perhaps including this host, as the DHT said last."""
+        """The load of each relay in use, which may include this host, according to the DHT."""
         self.uplink = 0.0
-        """The measured bytes per second for our record, or 0."""
+        """The measured uplink in bytes per second, which our record publishes, or 0."""
         self.dht = dht
         """hivemind's DHTNode."""
         self._options = options
@@ -145,9 +151,14 @@ class Host:
         self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
         if may_need_relays(options):
-            asks = options.reachability != "private" and not options.announced
+            asks_for_dial_back = options.reachability != "private" and not options.announced
             self._reachability = Reachability(
-                control, self.peer_id, bootstraps, asks, options.round_trips, self._admits
+                control,
+                self.peer_id,
+                bootstraps,
+                asks_for_dial_back,
+                options.round_trips,
+                self._admits,
             )
             self._reachability.assumes_public = options.reachability == "public"
         self.use_relays(())
@@ -162,7 +173,8 @@ class Host:
 
     @property
     def is_silent(self) -> bool:
-        """Whether p2pd does not answer just now. What it said of its connections is then stale."""
+        """Whether p2pd does not answer at the moment. Its last list of connections is then
+        stale."""
         return self._daemon.is_silent
 
     def session(self) -> aiohttp.ClientSession:
@@ -170,7 +182,7 @@ class Host:
         return self._session
 
     async def addresses(self) -> list[str]:
-        """Our multiaddrs with `/p2p/PEER`, as they are now; relayed ones last."""
+        """Returns our current multiaddrs with `/p2p/PEER`, with the relayed ones last."""
         found = list(self._options.announced) or await self._direct_addresses()
         relayed = self._reachability.relayed_addresses() if self._reachability else []
         ours = [f"{address}/p2p/{self.peer_id}" for address in (*found, *relayed)]
@@ -186,12 +198,16 @@ class Host:
 
     @property
     def is_dialable(self) -> bool | None:
-        """The result of the last dial-back, if a peer has tried one."""
+        """Whether the last peer that tried to dial us back has succeeded, or None if none has
+        tried."""
         return self._reachability.dialable if self._reachability else None
 
     async def entry_addresses(self) -> list[str]:
-        """Our addresses for an invite. They lead through each dedicated relay that answers, also
-        without a slot there: a newcomer then finds the members while we are away."""
+        """Returns our addresses for an invite.
+
+        They include a circuit through each dedicated relay that answers, even if we have no slot
+        there. A newcomer can then find the members through that relay while we are away.
+        """
         ours = await self.addresses()
         for relay in self.connected_relays():
             if relay not in multiaddrs.relays_in(ours):
@@ -217,10 +233,12 @@ class Host:
         """Describes the tunnel. Returns None in a run that names no relays."""
         if self.tunnel:
             return paths.describe_tunnel(self.tunnel)
-        return f"off: {why_tunnel_is_off(self._options)}" if self._options.tunnel_relays else None
+        if self._options.tunnel_relays:
+            return f"off: {why_tunnel_is_off(self._options)}"
+        return None
 
     def paths(self) -> dict[str, PeerPath]:
-        """Returns how each peer was reached a moment ago, or why it was not."""
+        """Returns the most recently seen path to each peer, or why it has none."""
         return paths.describe_paths(self._control.last_connections, self._dialer.failures)
 
     def why_stays_relayed(self) -> str | None:
@@ -230,7 +248,7 @@ class Host:
         return paths.why_stays_relayed(self.tunnel, self._control.last_connections)
 
     def may_send_bulk(self, peer: str) -> bool:
-        """Whether traffic that a run can do without is sure to pass no free relay on its way."""
+        """Whether optional traffic to this peer is sure not to go through a free relay."""
         if not (self.tunnel and any(map(is_free_relay, self.tunnel.urls))):
             return True
         return paths.avoids_free_relays(peer, self._control.last_connections)
@@ -244,7 +262,7 @@ class Host:
             self._reachability.relays = relays
 
     async def relays_in_use(self) -> tuple[str, ...]:
-        """Returns the run's own relays of the peers to which we have no direct connection."""
+        """Returns the run's own relays that carry our connections to peers without a direct one."""
         relayed = multiaddrs.only_relayed(await self.connections())
         relays = multiaddrs.relays_in(chain.from_iterable(relayed.values()))
         return tuple(relay for relay in relays if not is_url(relay))
@@ -254,7 +272,7 @@ class Host:
         self._directory = directory
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
-        """Peers we are connected to now, with the addresses in use."""
+        """Returns the peers that are connected now, with the addresses in use."""
         return await self._control.connections()
 
     def bootstraps(self) -> tuple[BootstrapStatus, ...]:
@@ -271,12 +289,13 @@ class Host:
             self._dialer.remember(peer, addresses, has_tunnel)
 
     async def connect(self, peer: str, addresses: Sequence[str] = ()) -> None:
-        """Dials `peer` at all addresses known; ConnectionError names the reason for each."""
+        """Dials `peer` at all known addresses. Raises ConnectionError with the reason for each."""
         self.remember(peer, addresses)
         await self._dialer.connect(peer)
 
     def greet(self, peer: str) -> None:
-        """Asks a member for the owner's orders, as a host without heartbeats must."""
+        """Repeats the handshake with a member, which is how a host without heartbeats gets
+        orders."""
         if self._handshakes:
             self._handshakes.greet(peer)
 
@@ -292,7 +311,8 @@ class Host:
             raise ConnectionError("it hung up") from error
 
     async def answer(self, protocol: str, handler: Callable[..., Awaitable[None]]) -> None:
-        """Passes (info, reader, writer) of each stream of `protocol` to `handler`, from anybody."""
+        """Calls `handler(info, reader, writer)` for each stream of `protocol`, even from
+        strangers."""
         async with asyncio.timeout(CONTROL_TIMEOUT_S):
             await translated(self._p2p.add_binary_stream_handler(protocol, handler))
 
@@ -307,14 +327,18 @@ class Host:
         )  # fmt: skip
         await runner.setup()
         assert runner.server is not None
-        server, of_members, of_strangers = runner.server, Counter[str](), Counter[str]()
+        server = runner.server
+        of_members = Counter[str]()
+        of_strangers = Counter[str]()
 
         async def on_stream(info: Any, *stream: Any) -> None:
             peer = info.peer_id.to_base58()
-            open_streams, most = of_members, CONNECTIONS
+            open_streams = of_members
+            streams_max = CONNECTIONS
             if not self._admits(peer):
-                open_streams, most = of_strangers, STRANGERS_CONNECTIONS
-            if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= most:
+                open_streams = of_strangers
+                streams_max = STRANGERS_CONNECTIONS
+            if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= streams_max:
                 stream[1].transport.abort()
                 return
             current_sender.set(peer)
@@ -347,7 +371,7 @@ class Host:
         raise AssertionError("the maintenance of a host never returns")
 
     async def open_stream(self, peer: str) -> Stream:
-        """A stream to the peer's application; ConnectionError tells why there is none."""
+        """Opens an HTTP stream to the peer. If that fails, it schedules a redial and raises."""
         try:
             return await self._open_stream(peer)
         except (ConnectionError, asyncio.CancelledError):  # the caller may have timed out
@@ -359,6 +383,7 @@ class Host:
         self._redialer.schedule(peer)
 
     async def _open_stream(self, peer: str) -> Stream:
+        """Opens a stream, and dials the peer first if that turns out to be necessary."""
         try:
             return await self._open_to_member(peer)
         except ConnectionError as error:
@@ -379,10 +404,12 @@ class Host:
         return self.gate is None or self.gate.admits(peer)
 
     def _adapt_dht(self, connected: Iterable[str]) -> None:
+        """Adapts the DHT's timeout to the slowest connected member."""
         trips = (self.round_trips.to(peer) for peer in connected if self._admits(peer))
         allow_for(self.dht, max(trips, default=0.0))
 
     async def _maintain(self) -> None:
+        """Runs the background tasks that keep the host connected and announced."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._neighbours.maintain(), name="neighbours")
             tasks.create_task(self._redialer.run(), name="redial")
@@ -396,7 +423,11 @@ class Host:
                 tasks.create_task(self._announce_changes(), name="new addresses")
 
     async def _maintain_tunnel(self) -> None:
-        """Runs from the start, because the first dial of a bootstrap peer may need the tunnel."""
+        """Runs the tunnel and the tasks around it, and tells it which peers to trust.
+
+        This starts before `_maintain`, because the first dial of a bootstrap peer may need the
+        tunnel.
+        """
         assert self.tunnel
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.tunnel.run(), name="tunnel")
@@ -423,16 +454,18 @@ class Host:
 
     def _meeting_points(self) -> dict[str, str]:
         """Returns the TCP address in use of each dedicated relay, or else the bootstrap peer's."""
-        first_peer = [status.peer for status in self.bootstraps()[:1] if self._admits(status.peer)]
+        first_statuses = self.bootstraps()[:1]
+        bootstrap_peers = [status.peer for status in first_statuses if self._admits(status.peer)]
         return {
             peer: address
-            for peer in self.connected_relays() or first_peer
+            for peer in self.connected_relays() or bootstrap_peers
             for address in self._control.last_connections.get(peer, ())
             if multiaddrs.is_plain_tcp(address)
         }
 
     async def _reach(self, peer: str) -> None:
-        """Dials a bootstrap peer or relay. One that is not there is looked up, as it may move."""
+        """Dials a bootstrap peer or a relay. If that fails, it is looked up, since it may have
+        moved."""
         try:
             await self.connect(peer)
         except ConnectionError:
@@ -448,13 +481,17 @@ class Host:
         await self.connect(peer)
 
     async def _close_if_dead(self, peer: str) -> None:
-        """p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works."""
+        """Disconnects a peer that does not answer a ping.
+
+        p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works.
+        """
         trips = self.round_trips
         if not await trips.ping(self._control, peer, trips.timeout_s(peer, PING_TIMEOUT_S)):
             await self._control.disconnect(peer)
 
     async def _announce_changes(self) -> None:
-        """Writes our record anew whenever our addresses, relays in use or uplink have changed."""
+        """Renews our record whenever our addresses, our relays in use or our uplink have
+        changed."""
         announced = None
         while True:
             await asyncio.sleep(ANNOUNCE_POLL_S)
@@ -475,11 +512,14 @@ class Host:
 
 @asynccontextmanager
 async def open_host(options: HostOptions) -> AsyncIterator[Host]:
-    """A host on the network; UserError when this machine or the options do not allow one."""
+    """Starts a host, and stops it on exit.
+
+    Raises UserError if this machine or the options do not allow a host.
+    """
     identity = Identity.load_or_create(options.identity_path)
     listen = ",".join(multiaddrs.listen_addresses(*options.listen))
     check_port_is_free(*options.listen)
-    by_peer((*options.bootstraps, *options.relays))
+    by_peer((*options.bootstraps, *options.relays))  # This raises for a malformed address.
     raise_descriptor_limit()
     async with AsyncExitStack() as stack:
         sockets = stack.enter_context(socket_prefix(options.identity_path))
@@ -525,6 +565,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
 
 
 def _marked(protocol: str, stream: Stream) -> Stream:
+    """Marks a stream as a `PackedStream` if its protocol is the compressed one."""
     return PackedStream(*stream) if protocol == PACKED_PROTOCOL else stream
 
 
@@ -535,7 +576,8 @@ def _members_only(handshakes: Handshakes) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if VISIT_HEADER in request.headers:
             return await handshakes.gate.visits.serve(current_sender.get(), request, handler)
-        if refusal := await handshakes.check(current_sender.get()):
+        refusal = await handshakes.check(current_sender.get())
+        if refusal:
             response = web.Response(status=403, text=f"members only; refused: {refusal.value}")
             response.force_close()
             return response
@@ -547,6 +589,6 @@ def _members_only(handshakes: Handshakes) -> Middleware:
 async def _cancelled(task: asyncio.Task[None]) -> None:
     """Cancels `task`, and raises its exception if it had already failed."""
     task.cancel()
-    await asyncio.wait((task,))  # Unlike `await task`, it tells the caller's own cancellation.
+    await asyncio.wait((task,))  # Unlike `await task`, this raises only if the caller is cancelled.
     if not task.cancelled():
         task.result()

@@ -18,22 +18,35 @@ from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse, why_no_tunnel
 
 RELAY_BUFFER_BYTES = 16 * 1024
-"""Two per relayed connection, of which a relay may carry thousands. p2pd's default is 16 MiB."""
+"""The size of a relay's buffers, in place of p2pd's default of 16 MiB.
+
+Each relayed connection has two, and a relay may carry thousands of connections.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostOptions:
+    """How a host listens, whom it contacts first, and whom it admits."""
+
     identity_path: Path
     listen: tuple[str, int] = ("0.0.0.0", 0)
     """IP address and port. A wildcard address stands for both families, and port 0 for any."""
     bootstraps: tuple[str, ...] = ()
-    """Multiaddrs with `/p2p/PEER`; also the first that a host behind NAT asks for a relay slot."""
+    """The multiaddrs of the peers to start from, with `/p2p/PEER`.
+
+    A host behind a NAT asks them for a relay slot before it asks other members.
+    """
     relays: tuple[str, ...] = ()
-    """Multiaddrs of dedicated relays, beside those through which `bootstraps` lead."""
+    """The multiaddrs of dedicated relays, in addition to those through which `bootstraps` lead."""
     reachability: Literal["auto", "public", "private"] = "auto"
-    """public: be a relay from the start; private: nobody can dial it; auto: let peers find out."""
+    """Whether other peers can dial this host.
+
+    A "public" host is a relay from the start, a "private" one cannot be dialed, and with "auto" the
+    peers find out.
+    """
     announced: tuple[str, ...] = ()
-    """Multiaddrs to tell others instead of what p2pd finds out, as behind a forwarded port."""
+    """The multiaddrs to give to others in place of those that p2pd finds, as with a forwarded
+    port."""
     upnp: bool = True
     """Whether to ask the router for a port, by UPnP or NAT-PMP. A host on loopback never does."""
     tunnel_relays: tuple[str, ...] = ()
@@ -41,17 +54,21 @@ class HostOptions:
     tunnel: TunnelUse = "auto"
     """Whether to start a tunnel if the run names relays; see `why_no_tunnel`."""
     gate: Gate | None = None
-    """None in a run that is open to anybody."""
+    """The admission gate, or None in a run that is open to anybody."""
     throttle: Throttle | None = None
-    """It caps and counts the traffic, except what p2pd relays for others."""
+    """Caps and counts the traffic, except what p2pd relays for others."""
     may_relay: bool = True
+    """Whether this host may relay for others."""
     round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False)
     key_use: KeyUse = field(default_factory=KeyUse, compare=False)
 
 
 def may_need_relays(options: HostOptions) -> bool:
-    """Returns False if we announce where we are dialed, or all peers are on this machine. Slots
-    would tell others that we cannot be dialed, so only `relays` overrule an announcement."""
+    """Whether the host may have to be reached through relays.
+
+    It need not if it announces where it is dialed, or if all peers are on this machine. Relay slots
+    would tell others that we cannot be dialed, so only explicit `relays` overrule an announcement.
+    """
     if options.relays or options.reachability == "private":
         return True
     is_local = multiaddrs.is_loopback(multiaddrs.listen_address(*options.listen))
@@ -69,8 +86,11 @@ def why_tunnel_is_off(options: HostOptions) -> str | None:
 
 
 def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]:
-    local = multiaddrs.is_loopback(listen)
-    relays = options.reachability == "public" or (options.reachability == "auto" and not local)
+    """Returns p2pd's command-line flags. `listen` and `control` are multiaddrs."""
+    is_local = multiaddrs.is_loopback(listen)
+    offers_relay = options.reachability == "public" or (
+        options.reachability == "auto" and not is_local
+    )
     limits = FIRST_PEER if options.reachability == "public" else MEMBER
     flags: dict[str, object] = {
         "listen": control,
@@ -81,10 +101,10 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
         "idleTimeout": "30s",
         "persistentConnMaxMsgSize": 4 << 20,
         "connManager": 1,
-        "autonat": int(not local),
-        "natPortMap": int(options.upnp and not local),
+        "autonat": int(not is_local),
+        "natPortMap": int(options.upnp and not is_local),
         "relay": 1,
-        "relayService": int(relays and options.may_relay),
+        "relayService": int(offers_relay and options.may_relay),
         "relayBufferSize": RELAY_BUFFER_BYTES,
         "tls": 1,
         **limits.flags(),
@@ -97,7 +117,7 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
 
 
 def by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Addresses without `/p2p/PEER`, by peer; UserError for a malformed one."""
+    """Groups addresses by peer, without their `/p2p/PEER`. Raises UserError for a malformed one."""
     grouped: dict[str, tuple[str, ...]] = {}
     for address in bootstraps:
         transport, peer = multiaddrs.split_peer(address)
@@ -107,12 +127,16 @@ def by_peer(bootstraps: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 def relay_addresses(addresses: Iterable[str]) -> list[str]:
     """Returns the addresses of the relays through which these addresses lead."""
-    return ["/p2p/".join(found) for each in addresses if (found := multiaddrs.relay_of(each))]
+    relays = filter(None, map(multiaddrs.relay_of, addresses))
+    return [f"{transport}/p2p/{relay}" for transport, relay in relays]
 
 
 def check_port_is_free(host: str, port: int) -> None:
-    """Refuses a port in use. p2pd sets SO_REUSEPORT, so a second one would start there, and each
-    would get half the connections."""
+    """Raises UserError if the port is in use, or cannot be listened on.
+
+    p2pd sets SO_REUSEPORT, so a second p2pd would start there, and each would get half of the
+    connections.
+    """
     try:
         probe_port(host, port)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Lists this machine's interfaces, and the addresses at which peers may reach it.
+"""Lists this machine's network interfaces, and the addresses at which peers may reach it.
 
-Of a wildcard address, p2pd reports loopback and the interface of the default route only. That
-leaves out a VPN, on which members could all dial each other.
+For a wildcard address, p2pd reports only loopback and the interface of the default route. That
+leaves out a VPN, on which the members could all dial each other.
 """
 
 import ipaddress
@@ -17,10 +17,13 @@ ADDRESSES_MAX = 6
 """The most direct addresses announced. Each makes an invite 100 characters longer."""
 
 _CONTAINER_BRIDGES = ("docker", "br-", "veth", "virbr", "cni", "podman", "lxcbr", "lxdbr")
-"""Prefixes of interfaces that lead to this machine's own guests, at the same address everywhere."""
+"""The prefixes of interfaces that lead only to this machine's own containers and VMs.
+
+They have the same addresses on every machine.
+"""
 
 _SHARED_SPACE = ipaddress.ip_network("100.64.0.0/10")
-"""Tailscale and NetBird give each machine a single address of it, without a netmask."""
+"""The range from which Tailscale and NetBird give each machine one address, without a netmask."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,20 +57,24 @@ def local_interfaces() -> tuple[Interface, ...]:
 
 
 def own_addresses(reported: Sequence[str], interfaces: Iterable[Interface]) -> list[str]:
-    """Adds `interfaces` to the addresses that p2pd has `reported`, the most useful ones first.
+    """Adds `interfaces` to the addresses that p2pd has `reported`, and returns the most useful.
 
-    p2pd's loopback addresses tell the port of each family. They stay only if there is no other.
+    The port of each family is read from p2pd's loopback addresses, which are kept only if there are
+    no others.
     """
-    ports = {
-        ip.version: address.split("/", 3)[3]
-        for address in reported
-        if (ip := multiaddrs.ip_of(address)) and ip.is_loopback
-    }
-    # An interface has many IPv6 addresses, of which any one will do.
-    chosen = {(each.name, each.ip if each.ip.version == 4 else each.ip.is_global): each.ip
-              for each in interfaces}  # fmt: skip
-    added = [f"/ip{ip.version}/{ip}/{ports[ip.version]}" for ip in chosen.values()
-             if ip.version in ports]  # fmt: skip
+    ports = {}
+    for address in reported:
+        ip = multiaddrs.ip_of(address)
+        if ip and ip.is_loopback:
+            ports[ip.version] = address.split("/", 3)[3]
+    # An interface has many IPv6 addresses, of which one global and one local one will do.
+    chosen = {}
+    for interface in interfaces:
+        kind = interface.ip if interface.ip.version == 4 else interface.ip.is_global
+        chosen[interface.name, kind] = interface.ip
+    added = [
+        f"/ip{ip.version}/{ip}/{ports[ip.version]}" for ip in chosen.values() if ip.version in ports
+    ]
     found = [each for each in (*reported, *added) if not multiaddrs.is_loopback(each)]
     return sorted(dict.fromkeys(found or reported), key=_rank)[:ADDRESSES_MAX]
 
@@ -75,13 +82,17 @@ def own_addresses(reported: Sequence[str], interfaces: Iterable[Interface]) -> l
 def shares_private_network(
     addresses: Iterable[str], reported: Iterable[str], interfaces: Iterable[Interface]
 ) -> bool:
-    """Whether one of a peer's addresses is on one of our networks other than the default route's.
-    That one proves nothing: most homes use the same."""
+    """Whether one of a peer's addresses is on one of our networks, such as a VPN.
+
+    The network of the default route is ignored, since most homes use the same address range.
+    """
     default = {multiaddrs.ip_of(address) for address in reported}
     ours = [each for each in interfaces if each.ip not in default]
-    theirs = [ip for a in addresses if not multiaddrs.is_relayed(a) and (ip := multiaddrs.ip_of(a))]
+    direct = (address for address in addresses if not multiaddrs.is_relayed(address))
+    theirs = list(filter(None, map(multiaddrs.ip_of, direct)))
     return any(interface.is_neighbour(ip) for interface in ours for ip in theirs)
 
 
 def _rank(address: str) -> tuple[bool, bool]:
+    """Returns a sort key that puts public addresses first, and IPv4 before IPv6."""
     return not multiaddrs.is_public(address), address.startswith("/ip6")

@@ -5,15 +5,20 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 DESCRIPTORS = 8192
-"""Each connection and each stream takes one. Shells start with 1,024, on macOS with 256."""
+"""The open files that a host asks for, since each connection and each stream takes one.
+
+Shells start with a limit of 1,024, and on macOS of 256.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostLimits:
+    """The limits that p2pd is started with."""
+
     reservations: int
-    """New relay slots per 30 minutes. A peer that leaves does not give its slot back."""
+    """The most new relay slots in 30 minutes. A peer that leaves does not give its slot back."""
     circuits_per_peer: int
-    """Relayed connections from and to one peer, counted together."""
+    """The most relayed connections from and to one peer, counted together."""
     connections: int
     """Above this number, p2pd closes the least used connections until half are left."""
 
@@ -28,10 +33,16 @@ class HostLimits:
 
 
 FIRST_PEER = HostLimits(reservations=4096, circuits_per_peer=1024, connections=4096)
-"""All of 1,000 members can stay connected, reach one another, and restart a few times."""
+"""The limits of a bootstrap peer or a dedicated relay.
+
+All of 1,000 members can stay connected, reach one another, and restart a few times.
+"""
 
 MEMBER = HostLimits(reservations=128, circuits_per_peer=128, connections=512)
-"""A synchronizer behind a member's relay reaches 64 contributors, with room for heartbeats."""
+"""The limits of a member.
+
+A synchronizer behind this member's relay can reach 64 contributors, with room for heartbeats.
+"""
 
 
 def raise_descriptor_limit() -> None:

@@ -1,8 +1,8 @@
 """Lets the tunnels of a run meet on its own machines, without a third party.
 
 A *meeting point* is a dedicated relay, or else the bootstrap peer. It serves an iroh relay on
-libp2p streams, so it needs no second TCP port, and the gate keeps strangers out. Each member leads
-a port on loopback to it, which is the relay's URL for that member's tunnel.
+libp2p streams, so it needs no second TCP port, and the gate keeps strangers out. Each member
+forwards a port on loopback to it, and gives that port to its tunnel as the relay's URL.
 """
 
 import asyncio
@@ -28,10 +28,10 @@ log = logging.getLogger(__name__)
 MEETING_PROTOCOL = "/p2pdiloco/meeting-point/1"
 
 STREAMS_PER_PEER = 8
-"""A tunnel keeps one stream, and times the relay with three more."""
+"""The most streams of one peer. A tunnel keeps one open, and times the relay with three more."""
 
 POLL_S = 0.5
-"""The interval at which a member looks for new meeting points, in its host's last known state."""
+"""How often a member looks for new meeting points among its host's known connections."""
 
 CHUNK_BYTES = 1 << 16
 
@@ -42,7 +42,10 @@ StreamHandler = Callable[..., Awaitable[None]]
 async def meeting_point(
     admits: Callable[[str], bool], require_member: Callable[[str], Awaitable[None]]
 ) -> AsyncIterator[StreamHandler]:
-    """Yields the handler of `MEETING_PROTOCOL`. `require_member` raises ConnectionError."""
+    """Runs a meeting point, and yields the handler for streams of `MEETING_PROTOCOL`.
+
+    `require_member` must raise ConnectionError for a peer that is not a member.
+    """
     app = RelayServer(admits).application()
     runner = web.AppRunner(app, shutdown_timeout=0.1, keepalive_timeout=5, access_log=None)
     await runner.setup()
@@ -74,7 +77,8 @@ class MeetingPoints:
         connected: Callable[[], Mapping[str, str]],
         addresses_of: Callable[[str], Sequence[str]],
     ) -> None:
-        """`connected` returns the TCP address in use of each meeting point."""
+        """Takes `connected`, which returns the TCP address in use of each meeting point, by
+        peer."""
         self._control = control
         self._tunnel = tunnel
         self._connected = connected
@@ -96,6 +100,7 @@ class MeetingPoints:
                 server.close()
 
     async def _update(self, tasks: asyncio.TaskGroup) -> None:
+        """Keeps a loopback port open for each connected meeting point, and tells the tunnel."""
         connected = self._connected()
         for peer in self._servers.keys() - connected.keys():
             self._servers.pop(peer).close()
@@ -112,7 +117,7 @@ class MeetingPoints:
             _, _, host, _, port = address.split("/")[:5]
             if multiaddrs.is_public(address):
                 mirrors.append(Mirror(peer, host, int(port)))
-            else:  # It is behind our router, and so sees only our inner address.
+            else:  # The meeting point is behind our router, and so sees only our inner address.
                 outer_hosts += _outer_hosts(self._addresses_of(peer))[:1]
         self._tunnel.set_own_relays(OwnRelays(urls=urls, mirrors=mirrors, outer_hosts=outer_hosts))
 
@@ -135,6 +140,7 @@ class MeetingPoints:
     async def _forward(
         self, peer: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Carries one connection from the tunnel to the meeting point, over a libp2p stream."""
         if self._num_streams[peer] >= STREAMS_PER_PEER:
             return
         with counted(self._num_streams, peer), suppress(OSError):

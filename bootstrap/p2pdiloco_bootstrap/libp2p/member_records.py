@@ -1,6 +1,7 @@
 """Signs DHT records, and validates them before a node stores or uses them.
 
-A record is msgpack and the member's signature over domain, key, peer id, expiry and content.
+A record is msgpack, followed by the member's signature. The signature covers a domain prefix, the
+DHT key, the peer id, the expiry and the content.
 """
 
 import struct
@@ -18,10 +19,10 @@ RECORD_LIFETIME_S_MAX = 7200.0
 """Records that expire later are refused, so that strangers cannot hold memory for ever."""
 
 RECORD_BYTES_MAX = 4096
-"""This includes the signature. Sixteen addresses and some roles have about 1,500."""
+"""The largest record, with its signature. Sixteen addresses and some roles take 1,500 bytes."""
 
 SUBKEY_BYTES_MAX = 64
-"""A peer id in msgpack: 54 bytes."""
+"""The largest subkey. A subkey is a peer id in msgpack, which takes 54 bytes."""
 
 _DOMAIN = b"p2pdiloco member\0"
 _SIGNATURE_BYTES = 64
@@ -42,7 +43,8 @@ class MemberRecords(RecordValidatorBase):  # type: ignore[misc]  # hivemind has 
 
     def validate(self, record: DHTRecord) -> bool:
         peer = unpack_or_none(record.subkey)
-        content, signature = record.value[:-_SIGNATURE_BYTES], record.value[-_SIGNATURE_BYTES:]
+        content = record.value[:-_SIGNATURE_BYTES]
+        signature = record.value[-_SIGNATURE_BYTES:]
         return (
             isinstance(peer, str)
             and len(record.subkey) <= SUBKEY_BYTES_MAX

@@ -26,17 +26,20 @@ from p2pdiloco_bootstrap.libp2p.p2pd_errors import reasons_of
 log = logging.getLogger(__name__)
 
 RETRY_S = (2.0, 60.0)
-"""The first and longest pause between refreshes. It doubles after a failure, is the longest after a
-success, and is reset when a bootstrap peer is lost."""
+"""The first and the longest pause between refreshes.
+
+The pause doubles after a failure, is the longest after a success, and is reset when a bootstrap
+peer is lost.
+"""
 
 ALONE_RETRY_S_MAX = 10.0
-"""Longest pause while nobody at all is connected."""
+"""The longest pause while no peer at all is connected."""
 
 POLL_S = 2.0
 """The interval between checks for a lost bootstrap peer, each a query to p2pd of 1 ms."""
 
 PINGS_PER_REFRESH = 16
-"""Bounds the pings to peers outside the routing table, which those of other runs never enter."""
+"""The most pings to peers outside the routing table, since peers of other runs never enter it."""
 
 LOOKUP_TIMEOUT_S = 5.0
 """The timeout of the look-up that fills the routing table after the pings."""
@@ -49,7 +52,7 @@ class BootstrapStatus:
     peer: str
     connected: bool
     reasons: tuple[tuple[str, str], ...]
-    """(address, why) of the last attempt; empty when connected."""
+    """Each address of the last attempt, and why it failed. This is empty while connected."""
     is_relay: bool = False
 
     @property
@@ -65,7 +68,8 @@ class BootstrapStatus:
 
 
 class Neighbours:
-    """The bootstrap peers and DHT neighbours of one host."""
+    """Keeps one host connected to its bootstrap peers and relays, and known to its DHT
+    neighbours."""
 
     def __init__(
         self,
@@ -91,7 +95,7 @@ class Neighbours:
         return tuple(s.peer for s in self._statuses.values() if s.connected and s.is_relay)
 
     def keep_relays(self, relays: Mapping[str, Sequence[str]]) -> None:
-        """Stays connected to these as well, in place of the relays named before."""
+        """Sets the relays to stay connected to, in place of those named before."""
         self._kept = {**relays, **self._bootstraps}
         self._statuses = {
             peer: self._statuses.get(peer) or BootstrapStatus(peer, False, (), is_relay=True)
@@ -99,11 +103,16 @@ class Neighbours:
         }
 
     async def maintain(self) -> None:
+        """Refreshes the connections with backoff, until cancelled."""
         pause, longest = RETRY_S
         while True:
             lost = await self._wait_for_disconnect(pause)
-            well = await self.refresh()
-            pause = longest if well else RETRY_S[0] if lost else min(2 * pause, longest)
+            if await self.refresh():
+                pause = longest
+            elif lost:
+                pause = RETRY_S[0]
+            else:
+                pause = min(2 * pause, longest)
             if self._alone:
                 pause = min(pause, ALONE_RETRY_S_MAX)
 
@@ -114,7 +123,7 @@ class Neighbours:
             await asyncio.sleep(min(POLL_S, left))
             try:
                 connected = await self._control.connections()
-            except OSError:  # as in `refresh`
+            except OSError:  # p2pd hangs or is gone, which `Host.watch` reports.
                 continue
             missing = [s for s in self._statuses.values() if s.peer not in connected]
             if any(s.connected or (s.is_relay and s.is_untried) for s in missing):
@@ -128,13 +137,13 @@ class Neighbours:
             async with asyncio.TaskGroup() as group:
                 for peer, addresses in self._kept.items():
                     if peer in connected:
-                        self._set(peer, True, {})
+                        self._set_status(peer, True, {})
                     else:
                         group.create_task(self._reach(peer, addresses))
             connected = await self._control.connections()
             self._alone = not connected
             await self._ping_unknown(connected)
-        except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+        except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
             log.debug("cannot look after neighbours: %s", error)
             return False
         reached = [status for status in self._statuses.values() if status.connected]
@@ -145,12 +154,14 @@ class Neighbours:
         try:
             await self._connect(peer)
         except ConnectionError as error:
-            self._set(peer, False, _reasons(error, addresses, before))
+            self._set_status(peer, False, _reasons(error, addresses, before))
         else:
-            self._set(peer, True, {})
+            self._set_status(peer, True, {})
 
-    def _set(self, peer: str, connected: bool, reasons: Mapping[str, str]) -> None:
-        if (before := self._statuses.get(peer)) is None:  # a relay that was dropped meanwhile
+    def _set_status(self, peer: str, connected: bool, reasons: Mapping[str, str]) -> None:
+        """Records a peer's status, and logs the first result and each change."""
+        before = self._statuses.get(peer)
+        if before is None:  # This relay was dropped in the meantime.
             return
         status = replace(before, connected=connected, reasons=tuple(reasons.items()))
         self._statuses[peer] = status
@@ -158,18 +169,21 @@ class Neighbours:
             log.log(logging.INFO if connected else logging.WARNING, status.sentence())
 
     async def _ping_unknown(self, connected: Iterable[str]) -> None:
-        strangers = [peer for peer in connected if not self._knows(peer)]
-        strangers.sort(key=lambda peer: peer not in self._kept)  # those first
-        if not strangers:
+        """Pings the connected peers that are missing from the DHT's routing table."""
+        unknown = [peer for peer in connected if not self._knows(peer)]
+        # Bootstrap peers and relays go first.
+        unknown.sort(key=lambda peer: peer not in self._kept)
+        if not unknown:
             return
         async with asyncio.TaskGroup() as group:
-            for peer in islice(strangers, PINGS_PER_REFRESH):
+            for peer in islice(unknown, PINGS_PER_REFRESH):
                 group.create_task(self._ping(peer))
         async with asyncio.timeout(search_timeout_s(self._dht, LOOKUP_TIMEOUT_S)):
             await self._dht.find_nearest_nodes([self._dht.node_id])
 
     async def _ping(self, peer: str) -> None:
-        """Pings a peer after the handshake, which would not fit into the timeout of a DHT call."""
+        """Pings a peer. The handshake is done first, since it would not fit into a DHT call's
+        timeout."""
         try:
             if self._require_member:
                 await self._require_member(peer)

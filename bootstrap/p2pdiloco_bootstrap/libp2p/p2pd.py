@@ -1,8 +1,10 @@
 """Runs p2pd, hivemind's build of go-libp2p, which carries all our traffic.
 
-We start it ourselves rather than through `hivemind.P2P.create`, for three things it cannot do:
-control sockets in a directory of ours, no signal from the terminal's Ctrl-C before we have said
-goodbye, and bootstrap peers that may be down without failing the start.
+We start it ourselves, because `hivemind.P2P.create` cannot do three things that we need:
+
+- keep the control sockets in a directory of our choice,
+- shield p2pd from the terminal's Ctrl-C until we have said goodbye,
+- start while the bootstrap peers are down.
 """
 
 import asyncio
@@ -22,10 +24,10 @@ from p2pdiloco_bootstrap.silence import Silence
 log = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 20.0
-"""A start takes 0.4 s; a busy machine with a cold disk is given fifty times that."""
+"""The time limit of a start, which is fifty times the usual 0.4 s, for a busy or cold machine."""
 
 STOP_TIMEOUT_S = 2.0
-"""After SIGTERM; then SIGKILL. p2pd keeps nothing that would need saving."""
+"""The time between SIGTERM and SIGKILL. p2pd has nothing that it would need to save."""
 
 POLL_S = 2.0
 """The pause between two queries that show whether p2pd works. Each takes it a millisecond."""
@@ -34,13 +36,13 @@ ANSWER_S = 4.0
 """The time limit of such a query."""
 
 HUNG_S = 60.0
-"""p2pd hangs once it has been silent for this long; see `Silence` for the time that counts."""
+"""p2pd counts as hung after this much silence; see `Silence` for the time that counts."""
 
 STOPPED_S = 18.0
-"""The deadline of a p2pd that a signal has stopped, which no slow machine explains."""
+"""A p2pd that a signal has stopped is killed sooner, since no slow machine explains that."""
 
 _LINES_KEPT = 20
-"""Last lines of output, for the message when p2pd ends by itself."""
+"""The number of last output lines that are kept, to explain why p2pd has ended."""
 
 
 class DaemonEnded(ConnectionError):
@@ -92,7 +94,7 @@ class NetworkDaemon:
             self._silence.reset()
 
     async def wait_ended(self) -> DaemonEnded:
-        """Returns when the process has ended, with the reason as an exception to raise."""
+        """Waits until the process has ended, and returns the reason as an exception to raise."""
         code = await self._process.wait()
         if self._has_hung:
             silent_s = self._silence.total_s
@@ -103,10 +105,11 @@ class NetworkDaemon:
         )
 
     async def _read_until_ready(self) -> None:
+        """Reads the output until p2pd prints its peer id, and raises if it ends before that."""
         while line := await self._read_line():
             if line.startswith("Peer ID:"):
                 return
-        if await self._process.wait() < 0:  # by a signal: it has found nothing wrong itself
+        if await self._process.wait() < 0:  # A signal killed it, so its output explains nothing.
             raise await self.wait_ended()
         raise _start_failed("\n".join(self._lines))
 
@@ -116,6 +119,8 @@ class NetworkDaemon:
             pass
 
     async def _read_line(self) -> str:
+        """Reads and logs one line of output. Returns "" only at the end, and " " for an empty
+        line."""
         assert self._process.stdout is not None
         try:
             line = await self._process.stdout.readline()
@@ -125,7 +130,9 @@ class NetworkDaemon:
         if line:
             self._lines.append(text)
             log.debug("p2pd: %s", text)
-        return text or (" " if line else "")
+        if not line:
+            return ""
+        return text or " "
 
     async def _stop(self) -> None:
         if self._process.returncode is None:
@@ -145,8 +152,10 @@ class NetworkDaemon:
 async def running_p2pd(
     arguments: Sequence[str], one_thread: bool = False
 ) -> AsyncIterator[NetworkDaemon]:
-    """Runs p2pd for the duration of the block. Raises UserError if it cannot start, and
-    `DaemonEnded` if it is killed while starting."""
+    """Runs p2pd for the duration of the block.
+
+    Raises UserError if it cannot start, and `DaemonEnded` if it is killed while starting.
+    """
     with importlib.resources.as_file(
         importlib.resources.files("hivemind.hivemind_cli") / "p2pd"
     ) as binary:
@@ -158,7 +167,7 @@ async def running_p2pd(
             drain = asyncio.create_task(daemon._drain(), name="p2pd output")
             yield daemon
         except TimeoutError as error:
-            if drain is not None:  # the body's own, not the start's
+            if drain is not None:  # The timeout came from the caller's block, not from the start.
                 raise
             raise UserError(
                 f"the network process p2pd did not start in {START_TIMEOUT_S:.0f} s; "
@@ -200,12 +209,15 @@ def _lacks_descriptors(error: OSError) -> bool:
 
 
 def _start_failed(output: str) -> UserError:
-    if taken := re.search(r"listen (?:tcp|udp)\S* (\S+): bind: address already in use", output):
+    """Returns the error that explains a failed start, from p2pd's output."""
+    taken = re.search(r"listen (?:tcp|udp)\S* (\S+): bind: address already in use", output)
+    if taken:
         return UserError(
             f"{taken[1]} is in use by another program (perhaps another node); "
             "stop that one or choose another port"
         )
-    if denied := re.search(r"listen \S+ (\S+): bind: (.+)", output):
+    denied = re.search(r"listen \S+ (\S+): bind: (.+)", output)
+    if denied:
         return UserError(
             f"cannot listen on {denied[1]}: {denied[2]}; choose another address or port"
         )

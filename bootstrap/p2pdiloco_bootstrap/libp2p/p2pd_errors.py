@@ -1,4 +1,4 @@
-"""Gives types to the errors on p2pd's control socket, which arrive as text."""
+"""Turns the error messages on p2pd's control socket into typed exceptions."""
 
 import re
 from collections.abc import Mapping
@@ -12,12 +12,14 @@ class DialError(ConnectionError):
     def __init__(self, message: str, reasons: Mapping[str, str | None]) -> None:
         super().__init__(message)
         self.reasons = reasons
-        """Why each address has failed. None stands for one that p2pd has not tried, because it
-        had failed shortly before."""
+        """Why each address has failed.
+
+        The reason is None if p2pd has skipped the address, because it had failed shortly before.
+        """
 
 
 class WrongPeerError(DialError):
-    """Another peer than the one that was dialed answers at an address."""
+    """A peer other than the dialed one answers at an address."""
 
 
 class UnsupportedProtocolError(ConnectionError):

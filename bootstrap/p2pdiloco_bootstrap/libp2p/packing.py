@@ -1,7 +1,7 @@
-"""Stream compression of HTTP headers and control messages.
+"""Compresses the HTTP headers and control messages on a stream.
 
-They repeat most bytes of earlier ones: names of fields, peer ids, the digests of unchanged heads.
-Other bodies pass as they are, since payloads do not compress and a probe must keep its size.
+Most of their bytes repeat earlier ones: field names, peer ids, and the digests of unchanged heads.
+Other bodies pass unchanged, since payloads do not compress and a probe must keep its size.
 
 Each direction is a sequence of frames. A frame starts with three bytes, big-endian: twice its
 length, plus one if it is deflated. The deflated frames of a direction continue one raw DEFLATE
@@ -12,17 +12,23 @@ import zlib
 
 from p2pdiloco.errors import PeerError
 
-WINDOW_BITS, MEMORY_LEVEL = 14, 4
-"""The window holds some ten messages, and a stream's two directions take under 100 KiB."""
+WINDOW_BITS = 14
+"""The size of zlib's window, as a power of two. It holds about ten messages."""
+MEMORY_LEVEL = 4
+"""With this level and that window, a stream's two directions take under 100 KiB."""
 DEFLATED_BYTES_MAX = 68 * 1024
-"""The largest control message fits, with its headers."""
+"""The most bytes of one write that are deflated: the largest control message with its headers."""
 INFLATED_BYTES_MAX = 2 * DEFLATED_BYTES_MAX
-"""One read may expand to this much. HTTP takes turns, so an honest one has one deflated frame."""
+"""The most bytes that one read may inflate to.
+
+Requests and responses take turns, so a read from an honest peer has only one deflated frame.
+"""
 
 _HEADER_BYTES = 3
-_FRAME_BYTES_MAX = (1 << 8 * _HEADER_BYTES - 1) - 1
+_FRAME_BYTES_MAX = (1 << (8 * _HEADER_BYTES - 1)) - 1
 _FLUSH_END = b"\x00\x00\xff\xff"
-_HEAD_STARTS, _HEAD_END = (b"GET /", b"POST /", b"HTTP/1."), b"\r\n\r\n"
+_HEAD_STARTS = (b"GET /", b"POST /", b"HTTP/1.")
+_HEAD_END = b"\r\n\r\n"
 _MESSAGE_START = b"POST /v1/message "
 
 
@@ -41,7 +47,8 @@ class Packing:
 
     def pack(self, data: bytes | bytearray | memoryview) -> bytes:
         """Returns the frames of one write."""
-        view, pieces = memoryview(data), list[bytes | memoryview]()
+        view = memoryview(data)
+        pieces: list[bytes | memoryview] = []
         size = _worth_deflating(bytes(view[:DEFLATED_BYTES_MAX])) if self._has_turn else 0
         self._has_turn = False
         if size:
@@ -54,30 +61,41 @@ class Packing:
         return b"".join(pieces)
 
     def unpack(self, data: bytes) -> bytes:
-        """Takes the next bytes, cut anywhere, and returns them decoded. Raises PeerError."""
+        """Decodes the next bytes, which may be cut anywhere. Raises PeerError if they are
+        invalid."""
         self._has_turn = True
-        view, pieces, room = memoryview(data), list[bytes | memoryview](), INFLATED_BYTES_MAX
+        view = memoryview(data)
+        pieces: list[bytes | memoryview] = []
+        room = INFLATED_BYTES_MAX
         while view:
             if not self._bytes_left:
                 view = self._read_header(view)
                 continue
-            piece, view = view[: self._bytes_left], view[self._bytes_left :]
+            piece = view[: self._bytes_left]
+            view = view[self._bytes_left :]
             self._bytes_left -= len(piece)
-            pieces.append(self._inflate(piece, room) if self._is_deflated else piece)
-            room -= len(pieces[-1]) if self._is_deflated else 0
+            if self._is_deflated:
+                inflated = self._inflate(piece, room)
+                room -= len(inflated)
+                pieces.append(inflated)
+            else:
+                pieces.append(piece)
         return b"".join(pieces)
 
     def _read_header(self, view: memoryview) -> memoryview:
+        """Consumes what `view` has of the next frame's header, and returns the rest."""
         lacking = _HEADER_BYTES - len(self._header)
         self._header += view[:lacking]
         if len(self._header) == _HEADER_BYTES:
             self._bytes_left, flag = divmod(int.from_bytes(self._header), 2)
-            self._header, self._is_deflated = b"", bool(flag)
+            self._header = b""
+            self._is_deflated = bool(flag)
             if not self._bytes_left:
                 raise PeerError("an empty frame")
         return view[lacking:]
 
     def _inflate(self, piece: memoryview, room: int) -> bytes:
+        """Inflates a piece of a frame. Raises PeerError if that gives more than `room` bytes."""
         end = b"" if self._bytes_left else _FLUSH_END
         try:
             inflated = self._inflater.decompress(bytes(piece) + end, room + 1)

@@ -25,18 +25,19 @@ RETRY_S = (2.0, 600.0)
 """The first and longest delay before a peer's next attempt. Some pairs can never go direct."""
 
 GUEST_S = 20.0
-"""A tunnel leaves a free relay for one of the run's own after it has been relayed for this long."""
+"""A tunnel that a free relay has carried for this long moves to one of the run's own relays."""
 
 ATTEMPTS_AT_ONCE = 8
-"""The most attempts of one poll. Each is a dial of up to ten seconds."""
+"""The most attempts in one poll. Each is a dial of up to ten seconds."""
 
 
 async def upgrade_paths(
     control: P2pdClient, tunnel: Tunnel, dialer: Dialer, own_relays: Callable[[], Collection[str]]
 ) -> None:
-    """Keeps replacing circuits by direct tunnels, and free relays by circuits.
+    """Keeps replacing circuits with direct tunnels, and free relays with circuits.
 
-    One of the run's `own_relays` may have dialed us by a tunnel, but is of use only over TCP.
+    One of the run's `own_relays` that has dialed us by a tunnel is redialed too, since it can relay
+    only over TCP.
     """
     attempts = Backoff(*RETRY_S)
     while True:
@@ -44,7 +45,7 @@ async def upgrade_paths(
         now = asyncio.get_running_loop().time()
         try:
             connected = await control.connections()
-        except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells.
+        except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
             log.debug("cannot look for better paths: %s", error)
             continue
         relayed = multiaddrs.only_relayed(connected)
@@ -60,6 +61,7 @@ async def upgrade_paths(
 def _may_improve(
     peer: str, connected: Mapping[str, Sequence[str]], tunnel: Tunnel, dialer: Dialer
 ) -> bool:
+    """Whether a better path to this relayed peer is worth trying."""
     if multiaddrs.only_circuits(connected[peer]):
         return tunnel.home_relay is not None and dialer.has_tunnel(peer)
     path = tunnel.path_to(peer)
@@ -68,6 +70,7 @@ def _may_improve(
 
 
 async def _upgrade(peer: str, control: P2pdClient, tunnel: Tunnel, dialer: Dialer) -> None:
+    """Reconnects to the peer if that is likely to give a better path."""
     try:
         if _is_tunnelled((await control.connections()).get(peer, ())):
             log.info("dialing %s anew, in order to use the run's own relay", short_id(peer))

@@ -54,7 +54,7 @@ def describe_tunnel(tunnel: Tunnel) -> str:
 
 
 def reach_by_tunnel(tunnel: Tunnel | None) -> str | None:
-    """Returns the sentence on a node that peers can find by its tunnel, or None for any other."""
+    """Returns the status sentence for a node that peers can find by its tunnel, or else None."""
     if tunnel is None or tunnel.home_relay is None:
         return None
     return f"{Reach.TUNNELLED}, which meets others at {name_of_relay(tunnel.home_relay)}"
@@ -63,10 +63,11 @@ def reach_by_tunnel(tunnel: Tunnel | None) -> str | None:
 def why_stays_relayed(tunnel: Tunnel, connections: Mapping[str, Sequence[str]]) -> str | None:
     """Returns the likely cause if this node depends on a free relay and has no direct tunnel.
 
-    With one direct tunnel, the other pairs are relayed because of their far ends, which are told.
+    If even one tunnel is direct, the cause lies with the other peers, and their own nodes report
+    it.
     """
     tunnelled = (p for p, found in connections.items() if any(map(multiaddrs.is_tunnelled, found)))
-    paths = [path for peer in tunnelled if (path := tunnel.path_to(peer))]
+    paths = list(filter(None, map(tunnel.path_to, tunnelled)))
     if any(path.relay is None for path in paths):
         return None
     if not any(is_free_relay(p.relay or "") and p.relayed_s > STAYS_RELAYED_S for p in paths):
@@ -75,6 +76,7 @@ def why_stays_relayed(tunnel: Tunnel, connections: Mapping[str, Sequence[str]]) 
 
 
 def why_not_direct(tunnel: Tunnel) -> str:
+    """Returns the likely reason why this machine's tunnels stay relayed."""
     if not tunnel.report.has_outer_address:
         return "this machine cannot learn its outer address, probably because UDP is blocked"
     return (

@@ -1,4 +1,4 @@
-"""The ways in which a node is reached. It imports no hivemind, so that `doctor` can use it."""
+"""Names the ways in which a node is reached. It imports no hivemind, so `doctor` can use it."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -10,11 +10,15 @@ RELAYED_ADVICE = (
     "Try another network, or forward a port to this machine and join with `--listen 0.0.0.0:PORT`. "
     "Or any member can run `p2pdiloco relay INVITE` on a machine that can be dialed."
 )
-"""What helps a member whose tunnels stay relayed."""
+"""The advice for a member whose tunnels stay relayed."""
 
 
 class Reach(StrEnum):
-    """Each value is part of `network.reach`, all that a released node's status says of this."""
+    """How other nodes reach this one.
+
+    Each value is a part of the sentence in the status field `network.reach`. Released nodes report
+    only that sentence, so `of` recognizes the kind by these words.
+    """
 
     TUNNELLED = "other nodes reach this one by its tunnel"
     UNTESTED = "nobody has tried to dial this node"
@@ -35,8 +39,8 @@ class PathKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PeerPath:
-    """The way that the traffic to one peer takes."""
+    """The path that the traffic to one peer takes."""
 
     kind: PathKind
     words: str
-    """They name the relay, or the cause if there is no path."""
+    """A description that names the relay, or the cause if there is no path."""

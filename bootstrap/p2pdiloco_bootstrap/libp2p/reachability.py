@@ -1,19 +1,19 @@
 """NAT traversal: reachability checks, relay slots and hole punching.
 
-A host that nobody can dial keeps a slot at each of the run's dedicated relays. If those are few, it
-adds bootstrap peers, and then any peer that it is connected to and that relays whole bodies, which
-is every member that can be dialed. A relay that dies is replaced by another one within seconds.
-p2pd could do this only with relays that are named when it starts.
+Relay slots: a host that nobody can dial keeps a slot at each of the run's dedicated relays. If
+there are too few, it adds bootstrap peers, and then any connected peer whose relay has high enough
+limits, which is every member that can be dialed. A relay that dies is replaced within seconds. p2pd
+could do this only with relays that are named when it starts.
 
-Peers test whether we can be dialed by dialing back (AutoNAT, libp2p specs). Their answer also tells
-the outer address of a forwarded port, which p2pd would believe only from four peers.
+Reachability: peers test whether we can be dialed by dialing back (AutoNAT, in the libp2p specs).
+Their answer also reveals the outer address of a forwarded port, which p2pd would believe only after
+hearing it from four peers.
 
-Two hosts behind NATs that give all connections of a host the same port become connected directly:
-p2pd punches a hole for each *new* relayed connection (DCUtR, libp2p specs), once it knows its own
-address, for which it wants to hear it from four peers that it has dialed, and that nobody can dial
-it there. Relayed connections that are older than that knowledge are closed here, and again at
-growing intervals while that comes to nothing: of two hosts one may know itself later than the
-other, and a punch is a matter of luck.
+Hole punching: two hosts can connect directly if each NAT gives all of its host's connections the
+same port. p2pd punches a hole for each *new* relayed connection (DCUtR, in the libp2p specs), but
+only once it knows its outer address from four peers, and that nobody can dial it there. We
+therefore close relayed connections that are older than that knowledge. We repeat that at growing
+intervals, since one host may learn its address later than the other, and a punch needs luck.
 """
 
 import asyncio
@@ -37,26 +37,28 @@ from p2pdiloco_bootstrap.membership.identity import base58_decode
 log = logging.getLogger(__name__)
 
 RELAYS = 2
-"""The least number of slots sought: when one relay dies, everybody already knows the other."""
+"""The fewest slots that a host seeks. If one relay dies, everybody already knows the other."""
 
 POLL_S = 2.0
 """The interval between polls, each two queries to p2pd that take 2 ms."""
 
 RENEW_S = 30.0
-"""A slot lasts an hour, but not over a restart of its relay, which nobody tells us of."""
+"""How often a slot is renewed. It lasts an hour, but is silently lost if its relay restarts."""
 
 REFUSAL_S = (20.0, 640.0)
-"""The first and longest delay before a relay that refused is asked again. A member learns some 15 s
-after its start that it can relay; most never can."""
+"""The first and the longest delay before a relay that refused is asked again.
+
+A member learns about 15 s after its start whether it can relay, and most never can.
+"""
 
 RELAYS_ASKED = 4
 """The most relays asked for a slot per poll."""
 
 ASK_S = (10.0, 300.0)
-"""The first and longest delay between requests for a dial-back; it doubles."""
+"""The first and the longest delay between requests for a dial-back. The delay doubles."""
 
 CONFIRM_S = 60.0
-"""The longest delay while we can be dialed. Nothing else shows a router's new address."""
+"""The longest such delay while we can be dialed, since nothing else reveals a new address."""
 
 ASK_TIMEOUT_S = 30.0
 """The timeout of a dial-back; the peer gives up after 15 s."""
@@ -65,14 +67,18 @@ PEERS_ASKED = 3
 """The most peers asked for a dial-back in a row, until one gives a result."""
 
 PUNCHES_AFTER_S = 45.0
-"""The uptime that p2pd needs to learn that it cannot be dialed: it asks after 15 s, and an
-unanswered dial takes another 15 s."""
+"""The uptime that p2pd needs to learn that it cannot be dialed.
+
+It asks after 15 s, and an unanswered dial takes another 15 s.
+"""
 
 PUNCH_PAUSE_S = (45.0, 6 * 3600.0)
 """The first and longest time until a relayed connection is closed to retry the hole punch."""
 
 AUTONAT_PROTOCOL = "/libp2p/autonat/1.0.0"
-_DIALED, _NOT_DIALED = 0, 100
+_DIALED = 0
+_NOT_DIALED = 100
+"""This and `_DIALED` are the AutoNAT statuses with which a peer reports a dial that it tried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +91,7 @@ class HeldSlot:
 
 
 class Reachability:
-    """Tracks the reachability of a host that is not known to be dialable."""
+    """Finds out whether a host can be dialed, and keeps relay slots while it cannot."""
 
     def __init__(
         self,
@@ -97,13 +103,13 @@ class Reachability:
         is_member: Callable[[str], bool],
     ) -> None:
         self.dialable: bool | None = None
-        """None while nobody could tell."""
+        """Whether a peer could dial us back, or None while no peer has tried."""
         self.confirmed: str | None = None
-        """The address at which a peer has dialed us last."""
+        """The address at which a peer last dialed us back."""
         self.relays: tuple[str, ...] = ()
         """The dedicated relays."""
         self.assumes_public = False
-        """Whether it takes slots at dedicated relays only, until a dial-back has failed."""
+        """Whether the host takes slots only at dedicated relays, until a dial-back has failed."""
         self._control = control
         self._peer = peer
         self._bootstraps = tuple(bootstraps)
@@ -114,14 +120,14 @@ class Reachability:
         self._refusals = Backoff(*REFUSAL_S)
         self._own_addresses: tuple[str, ...] = ()
         self._punches: Backoff | None = None
-        """None while no hole can be punched."""
+        """The backoff of hole punches by peer, or None while no hole can be punched."""
         self._started_at = asyncio.get_running_loop().time()
         self._has_contact = False
         self._recheck = asyncio.Event()
 
     @property
     def needs_relays(self) -> bool:
-        """Whether some peers cannot dial us. Many have no IPv6."""
+        """Whether some peers cannot dial us. That includes being dialable only over IPv6."""
         return not self.dialable or (self.confirmed or "").startswith("/ip6")
 
     def relayed_addresses(self) -> list[str]:
@@ -154,11 +160,12 @@ class Reachability:
         """Checks our addresses and connections once, and reserves missing slots."""
         connected = await self._control.connections()
         direct = {peer: found for peer, found in connected.items() if _direct(found)}
-        before = (self._own_addresses, self.relayed_addresses())
+        own_before = self._own_addresses
+        relayed_before = self.relayed_addresses()
         self._own_addresses = tuple(sorted(await self._control.addresses()))
         is_first_contact = self.dialable is None and bool(direct) and not self._has_contact
         self._has_contact = bool(direct)
-        if self._own_addresses != before[0] or is_first_contact:
+        if self._own_addresses != own_before or is_first_contact:
             self._recheck.set()
         for relay in [relay for relay in self._slots if relay not in direct]:
             log.info("the relay %s is gone", short_id(relay))
@@ -170,20 +177,21 @@ class Reachability:
             await self._fill(direct)
             by_circuit = (p for p, found in connected.items() if multiaddrs.only_circuits(found))
             await self._have_holes_punched(list(by_circuit))
-        if self.relayed_addresses() != before[1] and self.needs_relays:
+        if self.relayed_addresses() != relayed_before and self.needs_relays:
             log.info("%s", self.sentence())
 
     async def _have_holes_punched(self, relayed: Iterable[str]) -> None:
+        """Closes the relayed connections that are due, so that p2pd tries to punch a hole."""
         now = asyncio.get_running_loop().time()
-        known = any(map(_is_public_ipv4, self._own_addresses))
-        if not known or self.dialable is None or now < self._started_at + PUNCHES_AFTER_S:
+        knows_address = any(map(_is_public_ipv4, self._own_addresses))
+        if not knows_address or self.dialable is None or now < self._started_at + PUNCHES_AFTER_S:
             self._punches = None
             return
         is_first = self._punches is None
         self._punches = self._punches or Backoff(*PUNCH_PAUSE_S)
         for peer in map(PeerId, relayed):
             is_due = self._punches.over(peer, now)
-            is_new = not self._punches.count(peer)  # p2pd tries by itself
+            is_new = not self._punches.count(peer)  # p2pd tries a new connection by itself.
             self._punches.begin(peer, now)
             if is_due and (is_first or not is_new):
                 log.info("closing the relayed connection to %s for a direct one", short_id(peer))
@@ -193,21 +201,24 @@ class Reachability:
         while True:
             try:
                 await self.poll()
-            except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+            except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
                 log.debug("cannot look after relays: %s", error)
             await asyncio.sleep(POLL_S)
 
     async def _renew(self, direct: Mapping[str, tuple[str, ...]]) -> None:
+        """Renews the slots that are due, and forgets those that their relay refuses."""
         now = asyncio.get_running_loop().time()
         for relay, slot in list(self._slots.items()):
             if now < slot.renewed_at + RENEW_S:
                 continue
             self._slots[relay] = HeldSlot(slot.addresses, now)
-            if await self._reserve(relay, direct[relay]) is False:  # silence may be a full queue
+            # Only a refusal loses the slot, since silence may just be a full queue.
+            if await self._reserve(relay, direct[relay]) is False:
                 log.info("the relay %s has no slot for this node any more", short_id(relay))
                 del self._slots[relay]
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:
+        """Asks for slots at all dedicated relays, and at other peers until there are enough."""
         now = asyncio.get_running_loop().time()
         candidates = (
             peer
@@ -215,9 +226,8 @@ class Reachability:
             if self._is_member(peer) and self._refusals.over(PeerId(peer), now)
         )
         for relay in islice(candidates, RELAYS_ASKED):
-            has_enough = len(self._slots) >= RELAYS or (
-                self.assumes_public and self.dialable is None
-            )
+            seems_public = self.assumes_public and self.dialable is None
+            has_enough = len(self._slots) >= RELAYS or seems_public
             if has_enough and relay not in self.relays:
                 break
             if await self._reserve(relay, direct[relay]):
@@ -226,7 +236,8 @@ class Reachability:
                 self._refusals.begin(PeerId(relay), now)
 
     def _by_preference(self, peers: Iterable[str]) -> list[str]:
-        """Dedicated relays, bootstrap peers, then others, shuffled per host to spread load."""
+        """Sorts peers: dedicated relays, bootstrap peers, then others, shuffled to spread the
+        load."""
 
         def rank(peer: str) -> tuple[bool, bool, bytes]:
             spread = blake2b(f"{self._peer}{peer}".encode(), digest_size=8).digest()
@@ -235,7 +246,7 @@ class Reachability:
         return sorted(peers, key=rank)
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool | None:
-        """Reserves or renews a slot. Returns whether it is usable; None without an answer."""
+        """Reserves or renews a slot. Returns whether it is usable, or None without an answer."""
         try:
             timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
             slot = await reserve(self._control, relay, timeout_s)
@@ -249,6 +260,7 @@ class Reachability:
         return slot.is_good
 
     async def _keep_asking(self) -> None:
+        """Asks for dial-backs with backoff, and at once when our addresses have changed."""
         num_tries = 1
         while True:
             self._recheck.clear()
@@ -273,7 +285,8 @@ class Reachability:
         direct = (p for p, found in connected.items() if _direct(found) and self._is_member(p))
         for peer in self._by_preference(direct)[:PEERS_ASKED]:
             answer = await self._dial_back(peer)
-            if (status := dial_status(answer)) in (_DIALED, _NOT_DIALED):
+            status = dial_status(answer)
+            if status in (_DIALED, _NOT_DIALED):
                 self.dialable = status == _DIALED
                 self.confirmed = dialed_address(answer) if self.dialable else None
                 return
@@ -291,15 +304,15 @@ class Reachability:
 
 
 def dial_request(peer: str, encoded_addresses: Iterable[bytes]) -> bytes:
-    """An AutoNAT message of type DIAL."""
-    info = [(1, base58_decode(peer) or b""), *((2, address) for address in encoded_addresses)]
-    return protobuf.delimited(
-        protobuf.pack([(1, 0), (2, protobuf.pack([(1, protobuf.pack(info))]))])
-    )
+    """Returns an AutoNAT message of type DIAL, which asks to be dialed at these addresses."""
+    address_fields = [(2, address) for address in encoded_addresses]
+    peer_info = protobuf.pack([(1, base58_decode(peer) or b""), *address_fields])
+    dial = protobuf.pack([(1, peer_info)])
+    return protobuf.delimited(protobuf.pack([(1, 0), (2, dial)]))
 
 
 def dial_status(answer: bytes) -> int | None:
-    """The status in an AutoNAT message; None where it is no answer."""
+    """Returns the status in an AutoNAT message, or None if the message is not a response."""
     response = protobuf.unpack(answer).get(3)
     if not response or not isinstance(response[-1], bytes):
         return None
@@ -307,7 +320,7 @@ def dial_status(answer: bytes) -> int | None:
 
 
 def dialed_address(answer: bytes) -> str | None:
-    """The public address at which, by its AutoNAT message, a peer has dialed us."""
+    """Returns the public TCP address at which a peer says it has dialed us, if there is one."""
     response = protobuf.unpack(protobuf.bytes_in(protobuf.unpack(answer), 3))
     address = multiaddrs.decode(protobuf.bytes_in(response, 3))
     is_plain = address and multiaddrs.is_public(address) and address.split("/")[3::2] == ["tcp"]
@@ -327,5 +340,5 @@ def _is_public_ipv4(address: str) -> bool:
 
 
 def _direct(addresses: Iterable[str]) -> tuple[str, ...]:
-    """A tunnel does not count: a peer that is reached by one can neither relay nor dial back."""
+    """Keeps the plain TCP addresses. A peer behind a tunnel can neither relay nor dial back."""
     return tuple(filter(multiaddrs.is_plain_tcp, addresses))

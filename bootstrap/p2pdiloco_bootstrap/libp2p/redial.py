@@ -15,7 +15,7 @@ from p2pdiloco.protocol.backoff import backoff_s
 log = logging.getLogger(__name__)
 
 PAUSE_S = (2.0, 60.0)
-"""The first and longest pause between two redials of one peer; it doubles."""
+"""The first and the longest pause between two redials of one peer. The pause doubles."""
 
 FORGET_S = 300.0
 """A peer's backoff is reset after this long without a failed request."""
@@ -32,6 +32,8 @@ CONCURRENCY = 8
 
 @dataclass(slots=True)
 class _Retry:
+    """The backoff of one peer. `found` says whether a redial has reached it."""
+
     next_at: float
     asked_at: float
     num_tries: int = 0
@@ -40,12 +42,13 @@ class _Retry:
 
 @dataclass(slots=True)
 class Redialer:
-    """Redials with `find`, which looks a peer up and dials it, or raises OSError."""
+    """Redials peers with `find`, which looks a peer up and dials it, or raises OSError."""
 
     find: Callable[[str], Awaitable[None]]
     _retries: dict[str, _Retry] = field(default_factory=dict)
     _sought: set[str] = field(default_factory=set)
-    """Queued or under way. On a slow link a redial outlasts the next pauses."""
+    """The peers whose redial is queued or under way. On a slow link that outlasts the next
+    pause."""
     _due: asyncio.Queue[str] = field(default_factory=lambda: asyncio.Queue(PEERS_MAX))
 
     def schedule(self, peer: str) -> None:
@@ -79,7 +82,8 @@ class Redialer:
                 log.debug("%s is not found: %s", peer, error)
             else:
                 log.info("%s is found", short_id(peer))
-                if retry := self._retries.get(peer):
+                retry = self._retries.get(peer)
+                if retry:
                     retry.found = True
             finally:
                 self._sought.discard(peer)

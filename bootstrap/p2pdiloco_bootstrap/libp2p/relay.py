@@ -1,13 +1,14 @@
-"""Starts a circuit relay with high limits, and reserves slots at others.
+"""Starts a circuit relay with high limits, and reserves slots at other relays.
 
-p2pd has two relay services, one with go-libp2p's defaults (128 KiB per connection, 2 minutes) and
-one with the limits of its flags (4 GiB, 30 minutes). Every p2pd runs the first; the second comes up
-when it is told or finds out that it can be dialed. Which of the two answers is in the answer, so
-whoever wants a slot reads the limit that it is granted. (See libp2p specs, circuit relay v2.)
+p2pd has two relay services (circuit relay v2, in the libp2p specs). One has go-libp2p's default
+limits of 128 KiB and 2 minutes per connection, and always runs. The other has the limits of p2pd's
+flags, 4 GiB and 30 minutes, and starts once p2pd knows that it can be dialed. Either may answer a
+reservation, so whoever wants a slot must read the limit that it is granted.
 
-In a host that is public from the start, the service that registers last stays. That is the right
-one unless p2pd's main goroutine yields in between, as it often does with several threads or with
-`-dhtServer`. We avoid both, let a second p2pd ask for a slot, and start again if it is too small.
+In a host that is public from the start, the service that registers last wins. That is the right one
+unless p2pd's main goroutine yields in between, which it often does with several threads or with
+`-dhtServer`. We avoid both. We also let a second p2pd ask for a slot, and start again if its limit
+is too small.
 """
 
 import asyncio
@@ -27,10 +28,12 @@ from p2pdiloco_bootstrap.membership import protobuf
 log = logging.getLogger(__name__)
 
 GRANTED_BYTES_MIN = 1 << 30
-"""The least limit per relayed connection. The default service grants less and truncates bodies."""
+"""The smallest usable limit per connection. The default service grants less, and cuts bodies
+off."""
 
 STARTS_MAX = 20
-"""Nearly every start is right, but a busy machine may also miss the probe's deadline."""
+"""The most starts of a relay. Nearly all succeed, but a busy machine may miss the probe's
+deadline."""
 
 ADDRESSES_MAX = 6
 """The most addresses announced per relay; more would leave our record no room for another's."""
@@ -40,9 +43,11 @@ ADDRESS_BYTES_MAX = 160
 
 HOP_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
 _RESERVE = protobuf.delimited(protobuf.pack([(1, 0)]))
-"""A HopMessage: field type = RESERVE."""
-_RESERVATION_FIELD, _LIMIT_FIELD = 3, 4
-_RESERVATION_ADDRESSES_FIELD, _LIMIT_BYTES_FIELD = 2, 2
+"""A HopMessage of type RESERVE."""
+_RESERVATION_FIELD = 3
+_LIMIT_FIELD = 4
+_RESERVATION_ADDRESSES_FIELD = 2
+_LIMIT_BYTES_FIELD = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +55,9 @@ class Slot:
     """A relay's response to a reservation."""
 
     bytes_max: int
-    """Per relayed connection, each way; 0 when it refuses."""
+    """The limit per relayed connection in each direction, or 0 if the relay refuses."""
     addresses: tuple[str, ...]
-    """Our addresses through it: `.../p2p/RELAY/p2p-circuit`, without our peer id."""
+    """Our addresses through the relay, as `.../p2p/RELAY/p2p-circuit` without our peer id."""
 
     @property
     def is_good(self) -> bool:
@@ -87,7 +92,7 @@ def slot_in(answer: bytes) -> Slot:
 
 
 async def stop_relaying(p2p: Any) -> None:
-    """Ends the service that every p2pd runs, by taking over its protocol and giving it up."""
+    """Ends the default relay service, by taking over its protocol and then giving that up."""
 
     async def hang_up(info: Any, reader: Any, writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
@@ -103,8 +108,8 @@ async def running_relay(
 ) -> AsyncIterator[NetworkDaemon]:
     """Runs p2pd as a relay for the public host `peer`. `sockets` is the control sockets' prefix.
 
-    It is probed at the address `local`, if one is given. Many routers do not lead an announced
-    address back inside.
+    The relay is probed at the address `local`, if one is given, because many routers do not route
+    an announced address back into the home network.
     """
     probe_socket = f"{sockets}probe.sock"
     probe_arguments = [f"-listen=/unix{probe_socket}", "-noListenAddrs=1", "-idleTimeout=30s"]

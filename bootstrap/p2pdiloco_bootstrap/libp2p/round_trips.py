@@ -1,4 +1,4 @@
-"""Measures the round trip to each peer, by which timeouts grow."""
+"""Measures the round-trip time to each peer, so that timeouts can be extended for slow links."""
 
 import asyncio
 import logging
@@ -17,16 +17,21 @@ PING_PROTOCOL = "/ipfs/ping/1.0.0"
 PING = bytes(32)
 
 ROUND_TRIP_MAX_S = 6.0
-"""Two links of 3 s, joined by a relay. A peer cannot stretch its timeouts beyond that."""
+"""The longest round trip that counts: two links of 3 s, joined by a relay.
+
+A peer cannot stretch its timeouts beyond that.
+"""
 
 TRIPS = 4
-"""A request on a new stream takes two round trips, and a lost packet as much again."""
+"""The round trips that a timeout allows for. A new stream takes two, and a lost packet two more."""
 
-POLL_S, PERIOD_S = 1.0, 30.0
-"""A new connection is measured within the first, and again after the second. It takes 400 bytes."""
+POLL_S = 1.0
+"""A new connection is measured within this time."""
+PERIOD_S = 30.0
+"""Each connection is measured again after this time. A ping takes 400 bytes."""
 
 SAMPLES = 10
-"""Five minutes of them are kept, since routes change."""
+"""The samples that are kept for each peer, which cover five minutes, since routes change."""
 
 PINGS_MAX = 16
 """The most pings in flight."""
@@ -36,19 +41,23 @@ PEERS_MAX = 4096
 
 
 class RoundTrips:
-    """The recent round trips of one node. They outlive a restart of p2pd."""
+    """One node's recent round-trip times to its peers. They outlive a restart of p2pd."""
 
     def __init__(self) -> None:
         self._samples: OrderedDict[str, deque[float]] = OrderedDict()
         self._unknown_s = 0.0
 
     def to(self, peer: str) -> float:
-        """Returns the longer of the last two round trips, which include queues. An unmeasured peer
-        is taken to be behind a typical relay."""
+        """Returns the longer of the last two round trips to the peer, which include time in queues.
+
+        For an unmeasured peer it returns twice the recent median, as if that peer were behind a
+        relay.
+        """
         return max(islice(self._samples.get(peer, ()), 2), default=self._unknown_s)
 
     def least(self, peer: str) -> float:
-        """Returns the round trip of the path itself; 0 for an unmeasured peer."""
+        """Returns the shortest recent round trip, which is that of the path itself, or 0 if
+        unknown."""
         return min(self._samples.get(peer, ()), default=0.0)
 
     def timeout_s(self, peer: str, base_s: float) -> float:
@@ -78,19 +87,21 @@ class RoundTrips:
 
     async def measure(self, control: "P2pdClient", then: Callable[[Iterable[str]], None]) -> None:
         """Pings the connected peers until cancelled, and passes them to `then` at each poll."""
-        now, due_at = asyncio.get_running_loop().time, dict[str, float]()
+        now = asyncio.get_running_loop().time
+        due_at: dict[str, float] = {}
         pinging: set[asyncio.Task[bool]] = set()
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await asyncio.sleep(POLL_S)
                 try:
                     due_at = {peer: due_at.get(peer, 0.0) for peer in await control.connections()}
-                except OSError as error:  # p2pd hangs or is gone, which `Host.watch` tells
+                except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
                     log.debug("cannot measure round trips: %s", error)
                     continue
                 then(due_at)
                 pinging = {task for task in pinging if not task.done()}
-                for peer in sorted(due_at, key=due_at.__getitem__)[: PINGS_MAX - len(pinging)]:
+                most_overdue = sorted(due_at, key=due_at.__getitem__)[: PINGS_MAX - len(pinging)]
+                for peer in most_overdue:
                     if due_at[peer] <= now():
                         due_at[peer] = now() + PERIOD_S
                         ping = self.ping(control, peer, TRIPS * ROUND_TRIP_MAX_S)

@@ -42,20 +42,27 @@ PLAIN_TCP = "plain-tcp"
 """`sender()` of a request that did not come over an authenticated stream."""
 
 CHUNK_BYTES = 1 << 18
-"""The size of one write. Larger ones stall the loop (40 MB: 66 ms), smaller ones gain nothing."""
+"""The size of one write. Larger writes stall the loop (66 ms for 40 MB), smaller ones gain
+nothing."""
 
 WRITE_TIMEOUT_S = 30.0
-"""The timeout for sending one chunk: 70 kbit/s, an eighth of 0.6 Mbit/s, since a joiner makes eight
-requests at a time. A slower receiver would block a slot that others need."""
+"""The timeout for sending one chunk. A slower receiver would block a slot that others need.
+
+It allows for 70 kbit/s, which is 0.6 Mbit/s shared by the eight requests that a joiner makes at
+once.
+"""
 
 MAX_REQUESTS_PER_PEER = 24
-"""A client has up to 16 connections, and requests that it has abandoned may still be counted."""
+"""The most concurrent requests of one peer.
+
+A client has up to 16 connections, and requests that it has abandoned may still be counted.
+"""
 
 MAX_REQUESTS = 256
 """The limit for all peers together; each request holds a stream and at most a few chunks."""
 
 BULK_KINDS = frozenset({"state", "records", "file"})
-"""No round waits for these bodies, so they get what the others leave of the uplink."""
+"""The kinds of body that no round waits for. They get what the others leave of the uplink."""
 
 SMALL_BYTES = 8 * 1024
 """A body up to this size is never bulk. It delays others no more than a message does."""
@@ -63,21 +70,27 @@ SMALL_BYTES = 8 * 1024
 _SHUTDOWN_TIMEOUT_S = 2.0
 
 current_sender: ContextVar[str] = ContextVar("current_sender", default=PLAIN_TCP)
-"""Set by the transport before it hands a connection to aiohttp, which handles all requests of a
-connection in a task that copies this context."""
+"""The peer id of the current connection.
+
+The transport sets it before it hands the connection to aiohttp, which handles all of its requests
+in a task that copies this context.
+"""
 
 
 @dataclass(slots=True)
 class Traffic:
-    """The upload limit, and body bytes by kind ("state", ...) without headers and encryption."""
+    """A node's uplink, and the bytes of bodies that it has sent (`up`) and received (`down`).
+
+    The bytes are counted by kind, such as "state", without headers and encryption.
+    """
 
     uplink: Uplink = field(default_factory=Uplink)
     up: Counter[str] = field(default_factory=Counter)
     down: Counter[str] = field(default_factory=Counter)
     relay_limit: str | None = None
-    """A sentence on the relay that allows less than the uplink carries, if there is one."""
+    """A sentence that names a relay which is slower than the uplink, if there is one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
-    """Bodies that yield to others line up here for each write."""
+    """The lock at which bodies that yield to others line up for each write."""
     throttle: Throttle = field(default_factory=Throttle, compare=False, repr=False)
     """The user's upload cap, and the count of all bytes on the wire."""
     round_trips: RoundTrips = field(default_factory=RoundTrips, compare=False, repr=False)
@@ -89,7 +102,7 @@ def sender() -> str:
 
 
 def new_application(client_max_bytes: int) -> web.Application:
-    """An application whose requests are limited in number per peer, and in size."""
+    """Returns an application that limits the size of requests, and their number per peer."""
     active: Counter[str] = Counter()
 
     @web.middleware
@@ -162,7 +175,7 @@ async def send_body(
 
 @asynccontextmanager
 async def serving_on_tcp(app: web.Application) -> AsyncIterator[str]:
-    """Serves `app` on a free port of loopback; gives its URL, without a slash at the end."""
+    """Serves `app` on a free port of loopback, and yields its URL without a trailing slash."""
     runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_TIMEOUT_S, access_log=None)
     await runner.setup()
     try:
@@ -173,13 +186,18 @@ async def serving_on_tcp(app: web.Application) -> AsyncIterator[str]:
 
 
 def _mark_bulk(request: web.Request, is_bulk: bool) -> None:
+    """Tells a throttled stream whether the current response may wait for other traffic."""
     if isinstance(request.transport, ThrottledStream):
         request.transport.is_bulk = is_bulk
 
 
 async def _wait_for_uplink(traffic: Traffic, most: int, yields: bool) -> int:
-    """Waits until some bytes may be written, and returns how many."""
-    uplink, now = traffic.uplink, asyncio.get_running_loop().time
+    """Waits until up to `most` bytes may be written, and returns how many.
+
+    With `yields`, more urgent bodies go first.
+    """
+    uplink = traffic.uplink
+    now = asyncio.get_running_loop().time
     if yields:
         async with traffic.turn:
             since = now()
@@ -209,6 +227,8 @@ class _BodyResponse(web.StreamResponse):
 
 
 class _Buffer:
+    """A body in memory, with the same interface as `_File`."""
+
     def __init__(self, buffer: bytes | bytearray | memoryview) -> None:
         self._view = memoryview(buffer).cast("B")
         self.num_bytes = len(self._view)
@@ -246,7 +266,7 @@ async def _open(body: Body) -> _Buffer | _File:
     path = body if isinstance(body, Path) else body.path
     try:
         descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY)
-    except FileNotFoundError:  # pruned between the answer of the store and now
+    except FileNotFoundError:  # The store has pruned the file since it named it.
         raise web.HTTPNotFound(text="no longer kept here") from None
     if isinstance(body, Path):
         return _File(descriptor, 0, os.fstat(descriptor).st_size)

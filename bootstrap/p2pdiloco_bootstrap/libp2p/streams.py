@@ -1,7 +1,8 @@
-"""aiohttp's client and server on libp2p streams that p2pd has opened.
+"""Runs aiohttp's client and server on the libp2p streams that p2pd has opened.
 
-A stream reaches us as a unix socket, with asyncio's reader and writer on top. Here the protocol of
-that socket is exchanged for aiohttp's; nothing is copied twice and back-pressure stays asyncio's.
+A stream reaches us as a unix socket, with asyncio's reader and writer on top. We replace that
+socket's protocol with aiohttp's, so nothing is copied twice and asyncio's back-pressure still
+works.
 """
 
 import asyncio
@@ -20,31 +21,38 @@ from p2pdiloco_bootstrap.libp2p.throttled_stream import ThrottledStream
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 
 OPEN_TIMEOUT_S = 10.0
-"""The timeout for opening a stream if the request sets no `sock_connect`. A direct dial takes two
-round trips, a relayed one up to some seconds; a hung peer never answers."""
+"""The timeout for opening a stream, if the request sets no `sock_connect`.
+
+A direct dial takes two round trips and a relayed one a few seconds, but a hung peer never answers.
+"""
 
 MAX_CONNECTIONS_PER_PEER = 16
-"""The client's connections to one peer: eight for chunks, six for concurrent rounds, and two so
-that messages need not wait for those. Earlier releases accept no more."""
+"""The client's connections to one peer. Earlier releases accept no more.
+
+Eight are for chunks, six for concurrent rounds, and two so that messages need not wait for those.
+"""
 
 _KEEP_ALIVE_S = 15.0
-"""Shorter than the server keeps idle connections, so that it is not the one to hang up."""
+"""How long the client keeps an idle connection. It is less than the server's, so we hang up
+first."""
 
 
 class PackedStream(NamedTuple):
-    """A stream whose two ends have agreed on `packing.py`."""
+    """A stream whose two ends have agreed on the compression in `packing.py`."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
 
 class InvalidPeerId(ValueError, ConnectionError):
-    """A malformed peer id. Ids also come from other peers' messages, so it counts as an unreachable
-    peer."""
+    """A malformed peer id.
+
+    Ids also come from other peers' messages, so this counts as an unreachable peer.
+    """
 
 
 def peer_url(peer: str, path: str) -> URL:
-    """The URL of `path` at a peer. Host names know no upper case, so the id goes in base32."""
+    """Returns the URL of `path` at a peer. Host names ignore case, so the id is in base32."""
     decoded = base58_decode(peer)
     if not decoded:
         raise InvalidPeerId(f"not a peer id: {peer!r}")
@@ -53,15 +61,16 @@ def peer_url(peer: str, path: str) -> URL:
 
 
 def peer_of(url: URL) -> str:
-    """The peer id in a URL that `peer_url` made."""
+    """Returns the peer id in a URL that `peer_url` has made."""
     host = (url.raw_host or "").upper()
     return base58_encode(base64.b32decode(host + "=" * (-len(host) % 8)))
 
 
 class AttachedStream(asyncio.Protocol):
-    """The protocol of a stream's socket: passes everything on to `inner`, tells when it has ended.
+    """The protocol of a stream's socket, which passes everything on to `inner`.
 
-    It keeps the StreamWriter, whose end would close the transport under us.
+    `ended` resolves when the connection is lost. The object holds on to the StreamWriter, which
+    would close the transport if it were garbage-collected.
     """
 
     def __init__(self, inner: asyncio.Protocol, writer: asyncio.StreamWriter) -> None:
@@ -101,9 +110,10 @@ def attach(
         inner = ThrottledStream(inner, throttle or Throttle(), packing)
     attached = AttachedStream(inner, writer)
     transport.set_protocol(attached)
-    transport.resume_reading()  # the reader pauses it when it is full
+    transport.resume_reading()  # The reader pauses the transport when its buffer is full.
     inner.connection_made(transport)
-    if already_read := bytes(reader._buffer):  # type: ignore[attr-defined]
+    already_read = bytes(reader._buffer)
+    if already_read:  # type: ignore[attr-defined]
         attached.data_received(already_read)
     if transport.is_closing() or reader.at_eof():
         transport.abort()
@@ -112,10 +122,10 @@ def attach(
 
 
 class StreamConnector(aiohttp.BaseConnector):
-    """Opens libp2p streams where aiohttp would open sockets; one pool of connections per peer.
+    """Opens libp2p streams where aiohttp would open sockets, with a connection pool per peer.
 
-    p2pd opens a stream at once if it believes that it is connected, so a dead connection shows
-    only as a stream that ends without a byte. `on_silence` is then called with the peer.
+    p2pd opens a stream at once if it believes that it is connected, so a dead connection shows only
+    as a stream that ends without a byte. `on_silence` is then called with the peer.
     """
 
     def __init__(
@@ -147,15 +157,23 @@ class StreamConnector(aiohttp.BaseConnector):
             raise aiohttp.ClientConnectionError(str(error)) from error
         handler = ResponseHandler(self._loop)
         attached = attach(handler, stream, self._throttle)
-        attached.ended.add_done_callback(lambda _: attached.heard or self._on_silence(peer))
+
+        def report_silence(_ended: object) -> None:
+            if not attached.heard:
+                self._on_silence(peer)
+
+        attached.ended.add_done_callback(report_silence)
         return handler
 
 
 async def _drop_empty_body(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """With an empty body aiohttp writes the headers in a task whose failure nobody retrieves, so a
-    stream that broke just then would log a traceback. Without one it writes the same at once."""
+    """Removes a request's empty body, which changes nothing on the wire.
+
+    With an empty body, aiohttp writes the headers in a task whose failure nobody retrieves, so a
+    stream that broke just then would log a traceback.
+    """
     if request.headers.get("Content-Length") == "0":
         await request.update_body(None)
     return await handler(request)
@@ -166,11 +184,11 @@ def new_session(
     on_silence: Callable[[str], object] = lambda peer: None,
     throttle: Throttle | None = None,
 ) -> aiohttp.ClientSession:
-    """A client of peers, reached at `peer_url(peer, path)`; whoever made it closes it."""
+    """Returns a client session for requests to `peer_url(peer, path)`. The caller closes it."""
     return aiohttp.ClientSession(
         connector=StreamConnector(open_stream, on_silence, throttle),
-        cookie_jar=aiohttp.DummyCookieJar(),  # peers leave nothing with us
-        auto_decompress=False,  # nor do they choose how big an answer grows
+        cookie_jar=aiohttp.DummyCookieJar(),  # Peers must not store anything with us.
+        auto_decompress=False,  # A compressed answer could expand to any size.
         skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
         middlewares=(_drop_empty_body,),
     )

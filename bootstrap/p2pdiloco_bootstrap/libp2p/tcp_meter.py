@@ -13,24 +13,28 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HEADER_BYTES = {socket.AF_INET: 66, socket.AF_INET6: 86}
-"""Ethernet, IP and TCP with timestamps, for each segment."""
+"""The header bytes of each segment, by address family: Ethernet, IP and TCP with timestamps."""
 
 ANSWER_TIMEOUT_S = 2.0
-"""The kernel answers within milliseconds."""
+"""The time limit for the kernel's answer, which comes within milliseconds."""
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST = 4, 20, 0x301
-_ERROR, _DONE, _INET_DIAG_INFO = 2, 3, 2
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST = 0x301
+_ERROR = 2
+_DONE = 3
+_INET_DIAG_INFO = 2
 _STATES = 0xFFF & ~(1 << 3 | 1 << 6 | 1 << 10)
-"""All but SYN_RECV, TIME_WAIT and LISTEN, which have no counters."""
+"""The mask of all TCP states except SYN_RECV, TIME_WAIT and LISTEN, which have no counters."""
 _HEADER = struct.Struct("=IHHII")
 _REQUEST = struct.Struct("=BBBxI48x")
 _SOCKET = struct.Struct("=44xQ16xI")
-"""The cookie and inode in `inet_diag_msg`."""
+"""The cookie, which identifies a socket, and the inode in `inet_diag_msg`."""
 _ENDS = struct.Struct("!6xH16s16s")
-"""Its remote port, and its local and remote address."""
+"""The remote port, and the local and remote address, in `inet_diag_msg`."""
 _ATTRIBUTE = struct.Struct("=HH")
 _TCP_INFO = struct.Struct("=128xQIII52xQ")
-"""bytes_received, segs_out, segs_in, notsent_bytes and bytes_sent, which came with Linux 4.19."""
+"""The fields of `tcp_info` that `_Counters` holds. The last, bytes_sent, needs Linux 4.19."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +44,7 @@ class Reading:
     sent_bytes: int
     received_bytes: int
     backlog_bytes: int
-    """Written, and not sent yet."""
+    """The bytes that are written, but not sent yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,7 @@ class _Counters:
 
 
 class TcpMeter:
-    """Meters a process's TCP traffic. It misses a connection's bytes after its last reading."""
+    """Meters a process's TCP traffic. It misses what a connection carries just before it closes."""
 
     def __init__(self, pid: int) -> None:
         self._descriptors = Path(f"/proc/{pid}/fd")
@@ -67,11 +71,17 @@ class TcpMeter:
         """
         found = list(_connections(tunnel_ports))
         self._foreign &= {cookie for cookie, *_ in found}
-        self._sort({c: inode for c, inode, *_ in found if inode and c not in self._foreign})
-        before, self._ours = self._ours, {}
-        sent = received = 0
+        inodes = {
+            cookie: inode for cookie, inode, *_ in found if inode and cookie not in self._foreign
+        }
+        self._classify(inodes)
+        before = self._ours
+        self._ours = {}
+        sent = 0
+        received = 0
         for cookie, _, header, new in found:
-            if old := before.get(cookie):
+            old = before.get(cookie)
+            if old:
                 self._ours[cookie] = new
                 sent += new.sent_bytes - old.sent_bytes
                 sent += header * ((new.segments_out - old.segments_out) % 2**32)
@@ -79,8 +89,9 @@ class TcpMeter:
                 received += header * ((new.segments_in - old.segments_in) % 2**32)
         return Reading(sent, received, sum(each.unsent_bytes for each in self._ours.values()))
 
-    def _sort(self, inodes: dict[int, int]) -> None:
-        """Finds out which of the new connections belong to the process."""
+    def _classify(self, inodes: dict[int, int]) -> None:
+        """Sorts new connections, given as inodes by cookie, into the process's own and foreign
+        ones."""
         new = inodes.keys() - self._ours.keys()
         held = set()
         for descriptor in self._descriptors.iterdir() if new else ():
@@ -94,7 +105,7 @@ class TcpMeter:
 
 
 def _connections(tunnel_ports: Collection[int]) -> Iterator[tuple[int, int, int, _Counters]]:
-    """Yields cookie, inode, header size and counters of each connection of this network."""
+    """Yields the cookie, inode, header size and counters of each connection in this namespace."""
     with _open_netlink() as netlink:
         netlink.settimeout(ANSWER_TIMEOUT_S)
         for family, header_bytes in HEADER_BYTES.items():
@@ -113,20 +124,22 @@ def _open_netlink() -> socket.socket:
 
 
 def _dump(netlink: socket.socket, family: int) -> Iterator[memoryview]:
-    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _INET_DIAG_INFO - 1, _STATES)
+    """Asks the kernel for all TCP sockets of a family, and yields the message for each."""
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _STATES)
     size = _HEADER.size + len(request)
     netlink.send(_HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0) + request)
     while True:
         rest = memoryview(netlink.recv(1 << 16))
         while rest:
             size, kind, *_ = _HEADER.unpack_from(rest)
-            body, rest = rest[_HEADER.size : size], rest[_aligned(size) :]
-            if kind not in (_DONE, _ERROR):
-                yield body
-            elif code := -int.from_bytes(body[:4], sys.byteorder, signed=True):
-                raise OSError(code, os.strerror(code))
-            else:
+            body = rest[_HEADER.size : size]
+            rest = rest[_aligned(size) :]
+            if kind in (_DONE, _ERROR):
+                code = -int.from_bytes(body[:4], sys.byteorder, signed=True)
+                if code:
+                    raise OSError(code, os.strerror(code))
                 return
+            yield body
 
 
 def _counters_in(attributes: memoryview) -> _Counters:

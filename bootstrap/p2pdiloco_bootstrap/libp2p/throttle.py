@@ -1,8 +1,8 @@
 """Holds a node to its upload cap, and counts all that it sends and receives.
 
-This runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pass through it by
-`ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. It outlives
-the hosts of a node.
+This module runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pass through it by way
+of `ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. A node
+keeps the same `Throttle` when its host is restarted.
 """
 
 import asyncio
@@ -19,10 +19,13 @@ from p2pdiloco.bandwidth.upload_cap import (
 )
 from p2pdiloco_bootstrap.libp2p.tcp_meter import Reading, TcpMeter
 
-METER_S, METER_CAPPED_S = 1.0, 0.2
+METER_S = 1.0
 """The pause between readings of the system's counters, which take a millisecond."""
+METER_CAPPED_S = 0.2
+"""The same pause while there is a cap."""
 
 Turn = Callable[[], None]
+"""A callback that is called when it is a writer's turn."""
 
 log = logging.getLogger(__name__)
 
@@ -35,14 +38,17 @@ class TunnelMeter(Protocol):
 
 
 class Throttle:
-    """Enforces the upload cap. Without a cap it only counts. The counts never fall, and include
-    headers and framing."""
+    """Enforces the upload cap, and counts the traffic whether or not there is a cap.
+
+    The counts never fall, and include headers and framing.
+    """
 
     def __init__(self) -> None:
         self.sent_bytes = 0
         self.received_bytes = 0
         self.written_bytes = 0.0
-        """An estimate of what our own writes have cost on the wire, which never lags."""
+        """An estimate of what our own writes have cost on the wire. Unlike a reading, it never
+        lags."""
         self.is_metered = False
         """Whether the system counts p2pd's bytes. If not, they are estimated from the streams."""
         self.bucket: UploadCap[Turn] | None = None
@@ -73,6 +79,7 @@ class Throttle:
             self._serve()
 
     def withdraw(self, turn: Turn) -> None:
+        """Cancels a `wait` whose turn has not come yet."""
         if self.bucket:
             self.bucket.withdraw(turn)
 
@@ -95,12 +102,12 @@ class Throttle:
             self.received_bytes += round(cost_of_writing(num_bytes))
 
     async def send(self, num_bytes: int) -> None:
-        """Returns when a message of this size may be given to p2pd."""
+        """Waits until a message of this size may be given to p2pd, and counts it."""
         await self._pass(Lane.MESSAGE, cost_of_writing(num_bytes))
         self.count_written(num_bytes)
 
     async def download(self, num_bytes: int) -> None:
-        """Counts bytes that came without p2pd, and returns when more may be read."""
+        """Counts bytes that have arrived without p2pd, and waits until more may be read."""
         self.sent_bytes += round(cost_of_reading(num_bytes))
         self.received_bytes += round(FRAMING * num_bytes)
         while num_bytes > 0 and self.bucket:
@@ -111,8 +118,9 @@ class Throttle:
             num_bytes -= piece
 
     async def follow(self, meter: TcpMeter, tunnel: TunnelMeter | None = None) -> None:
-        """Keeps reading the counters of a p2pd and its tunnel. Never returns."""
-        is_first, bucket = True, self.bucket
+        """Keeps reading the counters of a p2pd and its tunnel, until cancelled."""
+        is_first = True
+        bucket = self.bucket
         while True:
             try:
                 reading = await _read(meter, tunnel)
@@ -122,10 +130,13 @@ class Throttle:
                 self.is_metered = False
             else:
                 self._take(reading, is_under_this_cap=bucket is self.bucket)
-            is_first, bucket = False, self.bucket
+            is_first = False
+            bucket = self.bucket
             await asyncio.sleep(METER_CAPPED_S if bucket else METER_S)
 
     def _take(self, reading: Reading, is_under_this_cap: bool) -> None:
+        """Adds a reading to the counts, and corrects the cap's estimate unless the cap has
+        changed."""
         self.is_metered = True
         self.sent_bytes += reading.sent_bytes
         self.received_bytes += reading.received_bytes
@@ -134,6 +145,7 @@ class Throttle:
             self._serve()
 
     async def _pass(self, lane: Lane, cost: float) -> None:
+        """Waits until `cost` bytes may leave in this lane."""
         passed = asyncio.Event()
         self.wait(passed.set, lane, cost)
         try:
@@ -153,7 +165,8 @@ class Throttle:
             self._is_serving = False
             if self._timer:
                 self._timer.cancel()
-            if (deadline := self.bucket.deadline) is not None:
+            deadline = self.bucket.deadline
+            if deadline is not None:
                 self._timer = asyncio.get_running_loop().call_at(deadline, self._serve)
 
 

@@ -1,8 +1,10 @@
-"""A transport between aiohttp and a stream that applies the upload cap.
+"""A transport between aiohttp and a stream, which applies the upload cap.
 
-Under a cap, writes wait here and leave in turns, and reading pauses until the acknowledgements are
-paid for. aiohttp sees only the usual back-pressure. Without a cap, bytes pass straight through.
-On a packed stream they are packed first, so the cap and the counts see what the wire does.
+Under a cap, writes wait here and leave in turns. Receiving also uses the uplink, for TCP's
+acknowledgements, so reading pauses until the cap allows those. aiohttp sees only the usual
+back-pressure. Without a cap, bytes pass straight through.
+
+On a packed stream the bytes are compressed first, so the cap and the counts match the wire.
 """
 
 import asyncio
@@ -21,11 +23,14 @@ MESSAGE_BYTES = 16 * 1024
 """A request or response up to this size counts as a message. A large swarm's heartbeat fits."""
 
 READ_BYTES_MAX = 256 * 1024
-"""asyncio's own size of a read."""
+"""The largest read, which is asyncio's own default."""
 
 SOCKET_BUFFER_BYTES = 128 * 1024
-"""The send buffer without a cap. Under one it holds a turn, since what lies there may leave in a
-burst when a slow receiver reads again."""
+"""The size of the socket's send buffer without a cap.
+
+Under a cap the buffer holds only one turn, since its content may leave in a burst when a slow
+receiver reads again.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -46,10 +51,15 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         self._unsent = bytearray()
         self._turn_bytes = 0
         """The size of the write that waits for its turn."""
-        self._written_bytes = self._read_bytes = 0
-        """Bytes since the direction last changed."""
-        self._is_socket_full = self._is_inner_paused = self._is_closing = False
-        self._owes_for_reading = self._inner_wants_pause = False
+        self._written_bytes = 0
+        self._read_bytes = 0
+        """This and `_written_bytes` count the bytes since the direction last changed."""
+        self._is_socket_full = False
+        self._is_inner_paused = False
+        self._is_closing = False
+        self._owes_for_reading = False
+        """Whether reading is paused until the cap allows the acknowledgements of the last read."""
+        self._inner_wants_pause = False
 
     # ---------------------------------------------------------------- called by the socket
 
@@ -150,16 +160,21 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
     # ---------------------------------------------------------------- turns
 
     def _ask_for_turn(self) -> None:
+        """Queues the next piece of the unsent bytes at the throttle, unless one is already
+        waiting."""
         if self._turn_bytes or self._is_socket_full or not self._unsent:
             return
-        bucket, size = self._throttle.bucket, len(self._unsent)
+        bucket = self._throttle.bucket
+        size = len(self._unsent)
         self._turn_bytes = min(size, bucket.turn_bytes) if bucket else size
         lane = Lane.ROUND if self._written_bytes > MESSAGE_BYTES else Lane.MESSAGE
         cost = cost_of_writing(self._turn_bytes)
         self._throttle.wait(self._write_turn, Lane.BULK if self.is_bulk else lane, cost)
 
     def _write_turn(self) -> None:
-        piece, self._turn_bytes = self._unsent[: self._turn_bytes], 0
+        """Writes the piece whose turn has come."""
+        piece = self._unsent[: self._turn_bytes]
+        self._turn_bytes = 0
         del self._unsent[: len(piece)]
         if self._socket.is_closing():
             return
@@ -178,7 +193,10 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         must_pause = self._is_socket_full or bool(self._unsent)
         if must_pause != self._is_inner_paused:
             self._is_inner_paused = must_pause
-            (self._inner.pause_writing if must_pause else self._inner.resume_writing)()
+            if must_pause:
+                self._inner.pause_writing()
+            else:
+                self._inner.resume_writing()
 
     def _update_reading(self) -> None:
         if self._owes_for_reading or self._inner_wants_pause:
@@ -187,6 +205,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
             self._socket.resume_reading()
 
     def _size_buffers(self) -> None:
+        """Fits the sizes of the socket's reads and buffers to the current cap."""
         if self._socket.is_closing():
             return
         bucket = self._throttle.bucket
@@ -197,6 +216,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
             self.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
 
     def _forget(self) -> None:
+        """Drops the unsent bytes, and withdraws from the throttle."""
         self._unsent.clear()
         self._throttle.on_change.discard(self._size_buffers)
         self._throttle.withdraw(self._write_turn)

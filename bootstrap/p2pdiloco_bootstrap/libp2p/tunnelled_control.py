@@ -1,7 +1,8 @@
-"""Attaches a tunnel to p2pd, and tells tunnelled connections from others.
+"""Attaches a tunnel to p2pd, and distinguishes tunnelled connections from others.
 
-p2pd sees each of them as a direct connection on loopback. This client gives them addresses of their
-own (see `addresses.tunnelled`), so that nobody takes a tunnel for a place where a peer is dialed.
+p2pd sees a tunnelled connection as a direct one on loopback. This client gives it a placeholder
+address instead (see `addresses.tunnelled`), so that nobody mistakes it for an address at which the
+peer can be dialed.
 """
 
 import ipaddress
@@ -18,7 +19,8 @@ log = logging.getLogger(__name__)
 
 
 class TunnelledControl(P2pdClient):
-    """It behaves as a plain client while it has no `tunnel`."""
+    """A client of p2pd that labels tunnelled connections. Without a `tunnel` it is a plain
+    client."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path)
@@ -41,11 +43,13 @@ class TunnelledControl(P2pdClient):
 async def tunnel_for(
     identity: Identity, options: HostOptions, control: P2pdClient
 ) -> Tunnel | None:
-    """Returns the tunnel of a host whose p2pd has started, or None if it is to have none.
+    """Returns the tunnel for a host whose p2pd has started, or None if it is to have none.
 
-    Its UDP port has the number of p2pd's TCP port, so that one rule of a router covers both.
+    The tunnel's UDP port has the number of p2pd's TCP port, so that one rule in a router covers
+    both.
     """
-    if reason := why_tunnel_is_off(options):
+    reason = why_tunnel_is_off(options)
+    if reason:
         if options.tunnel_relays:
             log.info("this node has no tunnel: %s", reason)
         return None

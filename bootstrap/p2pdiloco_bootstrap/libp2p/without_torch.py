@@ -12,10 +12,17 @@ _UNUSED = {"hivemind.utils.mpfuture": "MPFuture", "hivemind.utils.tensor_descr":
 
 
 def leave_out_torch() -> None:
-    """Must be called before anything imports hivemind. The rest of it is then unusable."""
-    if "hivemind" in sys.modules or not (spec := importlib.util.find_spec("hivemind")):
+    """Stubs out the parts of hivemind that need torch, which makes its training code unusable.
+
+    This has no effect unless it is called before anything imports hivemind.
+    """
+    if "hivemind" in sys.modules:
         return
-    sys.modules["hivemind"] = importlib.util.module_from_spec(spec)  # its __init__ is not run
+    spec = importlib.util.find_spec("hivemind")
+    if not spec:
+        return
+    sys.modules["hivemind"] = importlib.util.module_from_spec(spec)  # Its __init__ is not run.
     for name, unused in _UNUSED.items():
-        sys.modules[name] = module = ModuleType(name)
+        module = ModuleType(name)
+        sys.modules[name] = module
         setattr(module, unused, None)
