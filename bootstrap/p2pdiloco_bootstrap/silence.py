@@ -1,14 +1,14 @@
-"""Tells a helper process that hangs from one that waits for an overloaded machine."""
+"""Distinguishes a helper process that hangs from one that is starved by an overloaded machine."""
 
 import asyncio
 
 import psutil
 
 BUSY_CORES = 0.02
-"""Less processor time than this is the noise of background threads."""
+"""A process that uses less than this share of a core is idle, apart from background threads."""
 
 STARVED_SHARE = 0.1
-"""The least share of its silence that counts against a process that waits for a core or a disk."""
+"""While a process waits for a core or a disk, at least this share of its silence counts."""
 
 _WAITING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
 
@@ -26,6 +26,7 @@ class Silence:
     def reset(self) -> None:
         """Notes that the process has answered."""
         self.total_s = 0.0
+        """The time since the process last answered."""
         self.charged_s = 0.0
         """The part of `total_s` that the machine's load does not explain."""
         self.stopped_s = 0.0
@@ -33,7 +34,10 @@ class Silence:
         self._cpu_s: float | None = None
 
     async def add(self, seconds: float) -> None:
-        """Notes a poll of this length that the process has not answered."""
+        """Notes a poll of this length that the process has not answered.
+
+        A busy process is charged only for the share of a core that it actually got.
+        """
         status, cpu_s = await asyncio.to_thread(usage_of, self._pid)
         cores = 0.0 if self._cpu_s is None else (cpu_s - self._cpu_s) / seconds
         self._cpu_s = cpu_s
