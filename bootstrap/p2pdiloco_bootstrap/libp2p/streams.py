@@ -112,8 +112,8 @@ def attach(
     transport.set_protocol(attached)
     transport.resume_reading()  # The reader pauses the transport when its buffer is full.
     inner.connection_made(transport)
-    already_read = bytes(reader._buffer)
-    if already_read:  # type: ignore[attr-defined]
+    already_read = bytes(reader._buffer)  # type: ignore[attr-defined]
+    if already_read:
         attached.data_received(already_read)
     if transport.is_closing() or reader.at_eof():
         transport.abort()
