@@ -92,7 +92,7 @@ async def bootstrap_peer(
     except TimeoutError as error:
         raise UserError(
             f"the bootstrap peer gave no invite within {BOOTSTRAP_TIMEOUT_S:.0f} s, as when the "
-            f"machine is busy with other programs; what it says is in {log}"
+            f"machine is busy with other programs; its output is in {log}"
         ) from error
     finally:
         await stop([process])

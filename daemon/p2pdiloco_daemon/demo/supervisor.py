@@ -86,7 +86,7 @@ async def run_demo(options: DemoOptions, display: Display) -> JsonObject:
             if requests.stop.is_set():
                 raise asyncio.CancelledError
             raise UserError(f"no node came up; {_last_log_line(options.directory)}")
-        display.say("evaluating what came out ...")
+        display.say("evaluating the trained model ...")
         requests.hurry.set()  # Training is over, so the next signal cancels the evaluation.
         return result(await evaluate(_request(options, outcomes)), outcomes)
 

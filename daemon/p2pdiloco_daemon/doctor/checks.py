@@ -65,7 +65,7 @@ def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
     yield from_learner or torch_finding(torch)
     spec = target.spec
     if target.run is None:
-        yield from skipped(CHECKS, "it takes an INVITE, or a run that was joined")
+        yield from skipped(CHECKS, "this needs an INVITE, or a run that you have joined")
     else:
         why_untried = _why_tunnel_is_untried(target.run.relays, choices)
         urls = () if why_untried else tuple(filter(is_url, allowed_relays(target.run.relays)))
@@ -115,7 +115,7 @@ def _visit(
     if not relay_urls and all(attempt.failure for attempt in attempts):
         return VisitReport(attempts=attempts)
     if not has_torch:
-        return VisitReport(attempts=attempts, obstacle=("hivemind needs torch", "mend torch first"))
+        return VisitReport(attempts=attempts, obstacle=("hivemind needs torch", "fix torch first"))
     try:
         from p2pdiloco_daemon.doctor.visit import visit  # imported late: it loads torch
 
@@ -173,7 +173,9 @@ def _disk(directory: Path | None, spec: RunSpec | None) -> Finding:
     try:
         disk = within(DISK_S, lambda: examine_disk(directory))
     except TimeoutError:
-        disk = Disk(directory=directory, obstacle=f"{directory} is silent for {DISK_S:.0f} s")
+        disk = Disk(
+            directory=directory, obstacle=f"{directory} has not responded for {DISK_S:.0f} s"
+        )
     return disk_finding(disk, _needed_on_disk(spec) if spec else None)
 
 

@@ -111,11 +111,13 @@ def _scratch() -> Iterator[Path]:
             remove_killed_scratch(parent, _SCRATCH_PREFIX)
             free = free_disk_bytes(parent)
             if free < SCRATCH_BYTES:
-                needs = f"the trial needs {decimal(SCRATCH_BYTES)} in {parent}"
+                needs = f"the test needs {decimal(SCRATCH_BYTES)} in {parent}"
                 raise UserError(f"{needs}, where {decimal(free)} are free; {advice}")
             scratch = stack.enter_context(locked_scratch(parent, _SCRATCH_PREFIX))
         except OSError as error:
-            raise UserError(f"the trial has no temporary folder ({error}); {advice}") from error
+            raise UserError(
+                f"the test cannot make a temporary folder ({error}); {advice}"
+            ) from error
         yield scratch
 
 

@@ -74,7 +74,7 @@ def _dial(address: str) -> Attempt:
     """Tries one address. For a relayed address, it tries only the relay."""
     parts = _ADDRESS.fullmatch(address)
     if not parts or int(parts[3]) >= 1 << 16:
-        return Attempt(address, Stage.ADDRESS, "it is no TCP address of a peer")
+        return Attempt(address, Stage.ADDRESS, "this is not the TCP address of a peer")
     family = _FAMILIES.get(parts[1][-1], socket.AF_UNSPEC)
     look_up = partial(socket.getaddrinfo, parts[2], int(parts[3]), family, socket.SOCK_STREAM)
     try:

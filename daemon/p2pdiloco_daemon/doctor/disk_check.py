@@ -100,7 +100,7 @@ def _takes_socket(folder: Path) -> bool:
 def disk_finding(disk: Disk, needed_bytes: int | None) -> Finding:
     elsewhere = "choose another --dir"
     if disk.obstacle:
-        return Finding("disk", Level.PROBLEM, disk.obstacle, f"mend that, or {elsewhere}")
+        return Finding("disk", Level.PROBLEM, disk.obstacle, f"fix that, or {elsewhere}")
     text = f"{decimal(disk.free_bytes)} free in {disk.directory}"
     needed_bytes = None if disk.holds_model else needed_bytes
     if needed_bytes:

@@ -46,7 +46,7 @@ def conclusion(findings: Sequence[Finding]) -> str:
     """Returns the last line of the report."""
     problems = [each.check for each in findings if each.level is Level.PROBLEM]
     if problems:
-        return f"To mend: {', '.join(problems)}."
+        return f"To fix: {', '.join(problems)}."
     skipped = [each.check for each in findings if each.level is Level.SKIPPED]
     return "No problem found." + (f" Not checked: {', '.join(skipped)}." if skipped else "")
 

@@ -70,7 +70,7 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
 
 
 def _fitted(needs: MemoryEstimate, memory: Memory) -> MemoryEstimate:
-    """Returns the needs of a learner that adapts to the free memory of its device."""
+    """Returns the needs with a 4-bit base only if the free memory makes that necessary."""
     if memory.free_device_bytes is None:
         return needs.given(host_bytes=memory.free_bytes)
     return needs.given(memory.free_device_bytes)

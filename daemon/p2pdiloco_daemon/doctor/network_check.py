@@ -40,7 +40,9 @@ def network_findings(target: Target, report: VisitReport) -> list[Finding]:
     if target.is_running:
         return [first, clock, *_from_node(target)]
     if report.upload is None:
-        why = "mend the run first" if target.problem else "it takes a peer that admits this machine"
+        why = (
+            "fix the run first" if target.problem else "this needs a peer that admits this machine"
+        )
         return [first, clock, *skipped(CHECKS[2:], why)]
     upload = _upload(report.upload, target.upload_cap_bytes_per_s)
     reach = _reach(report.is_dialable, report.has_relay)
@@ -67,7 +69,7 @@ def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
     if report.tunnel and report.tunnel.has_relay:
         advice = "the relay answers, so ask the owner whether `train` or `bootstrap` is running"
     elif report.tunnel:
-        advice = "mend the tunnel first, see below"
+        advice = "fix the tunnel first; see below"
     if target.spec:
         return Level.WARNING, "does not answer; a member continues with the others", advice
     return Level.PROBLEM, "does not answer", f"{advice}; or `join --via` another member"
@@ -126,7 +128,7 @@ def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None
 
 def _clock(ahead_s: float | None) -> Finding:
     if ahead_s is None:
-        return Finding("clock", Level.SKIPPED, "no peer has told its time")
+        return Finding("clock", Level.SKIPPED, "no peer has reported its time")
     if abs(ahead_s) <= CLOCK_TOLERANCE_S:
         return Finding("clock", Level.OK, f"within {CLOCK_TOLERANCE_S:.0f} s of the peer's")
     return Finding(
@@ -147,8 +149,8 @@ def _reach(is_dialable: bool | None, has_relay: bool) -> Finding:
     if has_relay:
         return Finding("reach", Level.OK, f"by relay; {direct}")
     if is_dialable is None:
-        return Finding("reach", Level.SKIPPED, f"{direct}, and it is no relay")
-    return Finding("reach", Level.WARNING, f"not at all: {direct}, and it is no relay", _FORWARD)
+        return Finding("reach", Level.SKIPPED, f"{direct}, and it does not relay")
+    return Finding("reach", Level.WARNING, f"not at all: {direct}, and it does not relay", _FORWARD)
 
 
 def _upload(upload: Upload, cap: float | None) -> Finding:
@@ -180,8 +182,10 @@ def _from_node(target: Target) -> list[Finding]:
     status = target.status
     if status is None or status["state"] in ("paused", "starting", "fetching"):
         state = f"is {status['state']}" if status else "does not answer"
-        return skipped(CHECKS[2:], f"the running node is asked for this, and it {state}")
-    upload = Finding("upload", Level.SKIPPED, "the node has not measured it; a probe would disturb")
+        return skipped(CHECKS[2:], f"only the running node can tell, and it {state}")
+    upload = Finding(
+        "upload", Level.SKIPPED, "the node has not measured it, and a test would disturb the node"
+    )
     capacity = status["traffic"].get("upload_capacity_bytes_per_s")
     if capacity:
         upload = _upload(Upload(bytes_per_s=capacity), target.upload_cap_bytes_per_s)

@@ -90,9 +90,9 @@ def run_finding(target: Target, now: float) -> Finding:
     """Returns the finding that names the run, and says what state its node is in."""
     if target.problem:
         text, _, advice = target.problem.partition("; ")
-        return Finding("run", Level.PROBLEM, text, advice or "mend that, and try again")
+        return Finding("run", Level.PROBLEM, text, advice or "fix that, and try again")
     if target.run is None:
-        return Finding("run", Level.SKIPPED, "none is joined; `doctor INVITE` checks the rest")
+        return Finding("run", Level.SKIPPED, "no run is joined; `doctor INVITE` checks the rest")
     name = target.spec.name if target.spec else target.run.run_id[:16]
     if target.missing_data:
         text = f"{name}; without {target.missing_data}, the node cannot start or end a pause"
@@ -111,9 +111,7 @@ def run_finding(target: Target, now: float) -> Finding:
     except UserError as error:
         text, _, advice = str(error).partition("; ")
         return Finding("run", Level.PROBLEM, text, advice)
-    return Finding(
-        "run", Level.OK, f"{name}; the invite is whole and signed, and not used here yet"
-    )
+    return Finding("run", Level.OK, f"{name}; the invite is valid, and not used here yet")
 
 
 def _state_finding(name: str, status: JsonObject) -> Finding:

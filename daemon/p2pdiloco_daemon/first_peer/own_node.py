@@ -64,7 +64,7 @@ async def run_own_node(
         if code > 0:
             return output.error or output.last_line
         logger.warning("this machine's node was killed by signal %d", -code)
-    return "its node was killed again and again; `--memory` limits what it takes"
+    return "its node keeps being killed, probably for lack of memory; limit its use with `--memory`"
 
 
 def _invite(peer: FirstPeer) -> str:

@@ -77,4 +77,6 @@ def _file_access(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise UserError(f"{path} cannot be used: {error.strerror}; mend its folder") from error
+        raise UserError(
+            f"{path} cannot be used: {error.strerror}; check its folder's permissions"
+        ) from error

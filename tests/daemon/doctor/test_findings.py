@@ -156,7 +156,7 @@ def test_memory(
         ({"lacks": (SOCKETS,)}, None, OK, "no unix sockets, which a node does without"),
         ({"lacks": (MODES,)}, None, WARNING, "other users can read its key"),
         ({"lacks": (LOCKS,)}, None, PROBLEM, "on a local disk"),
-        ({"obstacle": "read-only"}, None, PROBLEM, "read-only -> mend that"),
+        ({"obstacle": "read-only"}, None, PROBLEM, "read-only -> fix that"),
     ],
 )
 def test_disk(facts: dict[str, object], needed: int | None, level: Level, words: str) -> None:
@@ -175,7 +175,7 @@ def test_disk(facts: dict[str, object], needed: int | None, level: Level, words:
         ("/ip4/192.168.1.7", Stage.CONNECTION, "refused", "private network"),
         ("/ip4/100.101.2.3", Stage.CONNECTION, "no answer", "join its VPN"),
         ("/ip4/192.0.2.7", Stage.HANDSHAKE, "EOF", "another program has that port"),
-        ("/onion/x", Stage.ADDRESS, "no TCP", "a new invite"),
+        ("/onion/x", Stage.ADDRESS, "not the TCP address", "a new invite"),
     ],
 )
 def test_a_silent_first_peer_stops_a_newcomer_but_no_member(
@@ -248,7 +248,7 @@ def test_only_a_problem_fails_and_what_was_skipped_is_named() -> None:
     mild = [Finding("clock", SKIPPED, ""), Finding("disk", WARNING, "", "look")]
     assert is_fine(mild) and conclusion(mild) == "No problem found. Not checked: clock."
     grave = [*mild, Finding("torch", PROBLEM, "", "install")]
-    assert not is_fine(grave) and conclusion(grave) == "To mend: torch."
+    assert not is_fine(grave) and conclusion(grave) == "To fix: torch."
 
 
 def test_a_peer_s_words_cannot_steer_the_terminal() -> None:
