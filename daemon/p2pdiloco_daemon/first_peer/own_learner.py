@@ -10,8 +10,8 @@ import json
 import logging
 import math
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from pathlib import Path
 from typing import TypeVar
@@ -135,11 +135,12 @@ class OwnLearner:
         while True:
             self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
             if not concluded.is_set():
-                with suppress(OSError), await asyncio.to_thread(self._call, Request.WATCH) as node:
-                    try:
-                        await self._follow_beats(node, concluded)
-                    finally:
-                        expected_until = loop.time() + RETURN_S
+                with suppress(OSError):
+                    async with self._calling(Request.WATCH) as node:
+                        try:
+                            await self._follow_beats(node, concluded)
+                        finally:
+                            expected_until = loop.time() + RETURN_S
             if self.presence is Presence.READY:
                 self.presence = Presence.EXPECTED
             await asyncio.sleep(POLL_S)
@@ -279,23 +280,35 @@ class OwnLearner:
     ) -> Reply | None:
         """Sends a request, and returns the node's reply, or None if it hangs up without one."""
         reader = MessageReader(kinds)
-        with await asyncio.to_thread(self._call, request, *fds) as node:
+        async with self._calling(request, *fds) as node:
             while data := await asyncio.get_running_loop().sock_recv(node, 1 << 16):
                 for reply in reader.feed(data):
                     return reply
         return None
 
-    def _call(self, request: bytes, *fds: int) -> socket.socket:
-        """Connects to the node, sends the request, and returns the socket. It never waits for the
-        node."""
-        directory = self._node_directory
-        for path in sockets_of(directory / SCORES_SOCKET) if directory else ():
-            node = socket.socket(socket.AF_UNIX)
-            try:
-                node.setblocking(False)
-                node.connect(str(path))
-                socket.send_fds(node, [request], fds)
-                return node
-            except OSError:  # A killed node has left its socket file behind.
-                node.close()
+    @asynccontextmanager
+    async def _calling(self, request: bytes, *fds: int) -> AsyncIterator[socket.socket]:
+        """Connects to the node, sends the request, and yields the socket.
+
+        The socket belongs to this task and not to the thread, so that a cancellation closes it.
+        """
+        for path in await asyncio.to_thread(self._socket_paths):
+            with socket.socket(socket.AF_UNIX) as node:
+                try:
+                    await asyncio.to_thread(_send_request, node, path, request, fds)
+                except OSError:  # A killed node has left its socket file behind.
+                    continue
+                yield node
+                return
         raise ConnectionError("this machine's node has ended")
+
+    def _socket_paths(self) -> list[Path]:
+        directory = self._node_directory
+        return list(sockets_of(directory / SCORES_SOCKET)) if directory else []
+
+
+def _send_request(node: socket.socket, path: Path, request: bytes, fds: Sequence[int]) -> None:
+    """Connects and sends without waiting for the node."""
+    node.setblocking(False)
+    node.connect(str(path))
+    socket.send_fds(node, [request], fds)

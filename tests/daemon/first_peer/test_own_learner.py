@@ -4,6 +4,7 @@ import asyncio
 import json
 import socket
 import stat
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -278,5 +279,29 @@ def test_a_node_that_is_asked_to_stop_has_not_failed(play: Play, anchors: list[V
             lender.learner.examine = AsyncMock(side_effect=StoppedError())
             with pytest.raises(own_learner.GaveWay, match="pauses or leaves"):
                 await machine.own.examine(anchors, ScoreOptions(base=True))
+
+    play(scene)
+
+
+def test_a_call_that_is_cancelled_while_it_connects_closes_its_socket(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sockets: list[socket.socket] = []
+    may_go_on = threading.Event()
+
+    def send_slowly(node: socket.socket, *_: object) -> None:
+        sockets.append(node)
+        may_go_on.wait(30)
+
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            with monkeypatch.context() as patch:
+                patch.setattr(socket, "send_fds", send_slowly)
+                call = asyncio.create_task(machine.own.learner_costs())
+                await until(lambda: sockets)
+            call.cancel()
+            await asyncio.wait([call])
+            may_go_on.set()
+            assert sockets[0].fileno() == -1
 
     play(scene)
