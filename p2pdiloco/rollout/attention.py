@@ -10,14 +10,20 @@ from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
 QUERIES_AT_ONCE = 256
-"""Scores of so many queries take 16 MB per head in float64, at 8,000 keys."""
+"""Queries per attention call. At 8,000 keys, their float64 scores take 16 MB per head."""
 FOLDED_WIDTH_MAX = 32
-"""With so few queries, as in a draft, reading the keys takes much of the time."""
+"""Up to this many queries, the heads that share keys are folded into one head.
+
+With few queries, as in a speculative draft, reading the keys takes much of the time.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A query sees the last `size` tokens, its own included. Layers get it in place of a mask."""
+    """A sliding attention window: a query sees the last `size` tokens, including its own.
+
+    Layers receive this object in place of an attention mask.
+    """
 
     size: int
 
@@ -25,7 +31,10 @@ class Window:
 def causal_mask(
     position_BW: Tensor, first: int, end: int, window: Window | None, dtype: torch.dtype
 ) -> Tensor:
-    """[B, 1, W, L] for the keys at [first, end): 0 where a query sees a key, -inf elsewhere."""
+    """Returns the mask [B, 1, W, L] for the keys at positions [first, end).
+
+    An entry is 0 where the query sees the key, and -inf elsewhere.
+    """
     distance_B1WL = position_BW[:, None, :, None] - torch.arange(
         first, end, device=position_BW.device
     )
@@ -36,7 +45,7 @@ def causal_mask(
 
 
 def first_seen(position: int, window: Window | None) -> int:
-    """The position of the first key that a query sees."""
+    """Returns the position of the first key that a query sees."""
     return 0 if window is None else max(0, position + 1 - window.size)
 
 
@@ -48,7 +57,10 @@ def attend(
     scaling: float | None,
     softcap: float | None,
 ) -> Tensor:
-    """[B, H, W, D]. The soft cap is Gemma 2's: cap * tanh(score / cap)."""
+    """Returns the attention output [B, H, W, D].
+
+    The soft cap is that of Gemma 2: cap * tanh(score / cap).
+    """
     batch, num_heads, width, head_size = query_BHWD.shape
     num_shared = num_heads // key_BKLD.shape[1]
     if softcap is None and width > FOLDED_WIDTH_MAX:
@@ -79,7 +91,7 @@ def attend_whole(
     window: Window | None,
     softcap: float | None,
 ) -> Tensor:
-    """[B, H, L, D] for whole sequences, some queries at a time."""
+    """Returns the attention output [B, H, L, D] of whole sequences, in chunks of queries."""
     length, outputs = query_BHLD.shape[2], []
     for start in range(0, length, QUERIES_AT_ONCE):
         first, end = first_seen(start, window), min(length, start + QUERIES_AT_ONCE)

@@ -1,4 +1,7 @@
-"""The interface of a generation engine: `engine`, or the daemon's client of vLLM."""
+"""The interface of a generation engine.
+
+It is implemented by the built-in `engine.Engine`, and by the daemon's client of vLLM.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
@@ -13,11 +16,11 @@ from p2pdiloco.rollout.verify import TieBreaker
 
 
 class Backend(Protocol):
-    """Generates with one policy. One call at a time.
+    """An engine that generates with one policy. Calls must not overlap.
 
-    Tokens follow from the sampling rule (sampling.py). Exact backends apply it to the canonical
-    logits (verify.py), so all of them agree, as `tests/library/rollout/test_backends.py` checks.
-    The others apply it to their own logits.
+    Tokens follow from the sampling rule (sampling.py). Exact backends apply the rule to the
+    canonical logits (verify.py), so all of them agree, as `tests/library/rollout/test_backends.py`
+    checks. Other backends apply it to their own logits.
     """
 
     @property
@@ -26,11 +29,11 @@ class Backend(Protocol):
 
     @property
     def dtype(self) -> torch.dtype:
-        """The type in which it computes."""
+        """The floating-point type in which the backend computes."""
 
     @property
     def referee(self) -> TieBreaker:
-        """The tie-breaker, whose margin is what replays allow for."""
+        """The tie-breaker. An exact replay allows for logit errors up to its margin."""
 
     @property
     def version(self) -> int:
@@ -68,11 +71,11 @@ class Backend(Protocol):
 
     @property
     def num_drafted(self) -> int:
-        """Draft tokens tried; 0 for ever where nothing is drafted."""
+        """The number of draft tokens tried so far. It stays 0 in a backend that does not draft."""
 
     @property
     def num_held(self) -> int:
-        """Draft tokens accepted."""
+        """The number of draft tokens accepted so far."""
 
     @property
     def busy_s(self) -> float:
@@ -82,19 +85,23 @@ class Backend(Protocol):
     def pace(self) -> Pace: ...
 
     def num_rows_of(self, length_max: int) -> int:
-        """Sequences of this length that run at once."""
+        """Returns how many sequences of this length can run at once."""
 
     def submit(self, request: Request) -> None:
-        """Queues a request. Raises `QueueFull` if too many wait, `ValueError` if it cannot run."""
+        """Queues a request.
+
+        Raises `QueueFull` if too many requests are waiting, and ValueError if this one can never
+        run.
+        """
 
     def cancel(self, request_id: str) -> None:
         """Cancels a request, which the next step reports. Unknown or finished ids are ignored."""
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        """Overwrites the weights in place, between two steps. Running requests continue: their next
-        tokens are of the new version, and nothing that the old weights computed is used for them.
+        """Overwrites the weights in place, between two steps.
 
-        Raises ValueError if the weights are of another model.
+        Running requests continue. Their next tokens belong to the new version, and reuse nothing
+        that the old weights computed. Raises ValueError if the weights belong to another model.
         """
 
     def learn(self, tokens: Sequence[int]) -> None:
@@ -109,9 +116,13 @@ class Backend(Protocol):
     def logits(
         self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
     ) -> Iterator[Tensor]:
-        """The policy's logits after the tokens at these places, [chunk_size, V] at a time, for a
-        replay. Requests may be running."""
+        """Yields the policy's logits after the tokens at `places`, in chunks [chunk_size, V].
+
+        Replays use this method, and may call it while requests are running.
+        """
 
     def shrink(self) -> None:
-        """Recovers from a call that ran out of memory, which can then be repeated. No request is
-        lost. Raises UserError if the backend cannot do with less."""
+        """Reduces memory use after a call has run out of memory, so that the call can be repeated.
+
+        No request is lost. Raises UserError if the backend cannot work with less memory.
+        """

@@ -1,8 +1,9 @@
-"""The KV cache: one budget for running sequences and reusable prefixes.
+"""The KV cache, in which running sequences and reusable prefixes share one memory budget.
 
-A sequence is admitted only if all rows fit at the greatest reserved length, so none is preempted
-within what it has reserved while the device has that memory. Prefixes use the remaining memory,
-with LRU eviction.
+A *slot* holds one token's keys and values, and a *row* holds the slots of one running sequence. A
+sequence is admitted only if all rows fit at the greatest reserved length. No sequence is therefore
+preempted within its reservation, as long as the device really has that memory. Prefixes use the
+remaining memory, with LRU eviction.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,17 +17,23 @@ from p2pdiloco.rollout.rows import LENGTH_STEP, Rows
 
 
 class Cache:
-    """The rows and the prefixes. Row i belongs to the i-th running sequence; `release` moves the
-    last one into the gap."""
+    """The rows of the running sequences, and the cached prefixes.
+
+    Row i belongs to the i-th running sequence. `release` moves the last row into the gap.
+    """
 
     def __init__(self, model: PreTrainedModel, num_bytes: int, *, reuse: bool = True) -> None:
-        """`num_bytes` bounds what stays allocated; a change of geometry briefly needs one layer
-        twice. Without `reuse` no prefix is kept."""
+        """Creates an empty cache that keeps at most `num_bytes` allocated.
+
+        Resizing the rows briefly needs a second copy of one layer. Without `reuse`, no prefix is
+        kept.
+        """
         self.rows = Rows(model)
         self.prefixes = PrefixTree()
         self.num_slots_max = num_bytes // self.rows.slot_bytes
         self.num_slots_allowed = self.num_slots_max
-        """Fewer while memory is short. A sequence that is alone may exceed them."""
+        """The current limit, which is lowered while memory is short. A sequence that runs alone may
+        exceed it."""
         self._lengths_max: list[int] = []
         self.reuses = reuse
 
@@ -41,19 +48,19 @@ class Cache:
         return self.num_slots_max // LENGTH_STEP * LENGTH_STEP
 
     def could_admit(self, length_max: int) -> bool:
-        """Whether a sequence this long fits when it is alone."""
+        """Returns whether a sequence this long fits when it is alone."""
         return length_max <= self.length_max
 
     def num_rows_of(self, length_max: int) -> int:
-        """Sequences this long that may run at once."""
+        """Returns how many sequences of this length may run at once."""
         num_fitting = self.num_slots_allowed // _rounded(length_max)
         return num_fitting or int(self.could_admit(length_max))
 
     def admit(self, tokens: Sequence[int], length_max: int, twin: int | None = None) -> int | None:
-        """Allocates a row and returns its number of cached tokens, or None if memory is short.
+        """Allocates a row. Returns how many of `tokens` were cached, or None if memory is short.
 
-        The last token is never among them: the model has to see it to give the next one. `twin` is
-        a row that holds all the others.
+        The last token never counts as cached, because the model must process it to predict the next
+        one. `twin` is a row that already holds all tokens but the last.
         """
         num_rows = len(self._lengths_max) + 1
         length = _rounded(max([*self._lengths_max, length_max]))
@@ -70,7 +77,7 @@ class Cache:
         return len(blocks) * BLOCK_TOKENS
 
     def extend(self, row: int, length_max: int) -> bool:
-        """Makes a row longer, and returns whether there was the memory."""
+        """Lengthens a row's reservation. Returns False if there is not enough memory."""
         num_rows = len(self._lengths_max)
         length = _rounded(max([*self._lengths_max, length_max]))
         if num_rows > self.num_rows_of(length):
@@ -80,7 +87,7 @@ class Cache:
         return True
 
     def keep(self, row: int, tokens: Sequence[int]) -> None:
-        """Remembers the prefixes of these tokens, all of which the row holds."""
+        """Copies the keys and values of `tokens`, which the row holds, into the prefix cache."""
         if not self.reuses:
             return
         tokens = tokens[: max(0, self.num_slots_allowed - self.rows.num_slots)]
@@ -90,7 +97,10 @@ class Cache:
             self.prefixes.insert(tokens, lambda start, end: self.rows.stored(row, start, end))
 
     def release(self, row: int, num_held_by_last: int) -> None:
-        """Frees a row. The last row, of which so many slots are in use, takes its place."""
+        """Frees a row, and moves the last row into its place.
+
+        `num_held_by_last` is the number of slots that the last row has in use.
+        """
         last = len(self._lengths_max) - 1
         if row != last:
             self.rows.move(last, row, num_held_by_last)
@@ -108,7 +118,10 @@ class Cache:
 
     @contextmanager
     def _if_there_is_room(self) -> Iterator[None]:
-        """Gives up the block and the prefixes if memory runs out. No sequence needs either."""
+        """Abandons the `with` block and drops all prefixes if memory runs out.
+
+        No running sequence depends on either.
+        """
         try:
             yield
         except (MemoryError, RuntimeError) as error:
@@ -117,7 +130,7 @@ class Cache:
             self.prefixes.clear()
 
     def _make_room(self, num_rows: int, length: int) -> None:
-        """Doubles the rows rather than adding one, where that fits, to copy them seldom."""
+        """Grows the rows if needed. Their number doubles where that fits, to make copies rare."""
         if num_rows > self.rows.num_rows or length > self.rows.length:
             roomy = min(_power_of_two(num_rows), self.num_rows_of(length))
             self.prefixes.evict(roomy * length + self.prefixes.num_slots - self.num_slots_allowed)

@@ -1,10 +1,10 @@
-"""Infers a model's tool-call syntax from how its template renders probes.
+"""Infers a model's tool-call syntax by having its chat template render known probe calls.
 
     before  BODY  between  BODY  after
 
 A body is a JSON object with name and arguments (Hermes, Qwen, Llama 3), a name followed by JSON
 (Mistral), or a name followed by delimited keys and values (Qwen3-Coder, GLM). White space in the
-delimiters is free. What is read is untrusted: it is bounded and never evaluated.
+delimiters may vary. The model's output is untrusted, so parsing is bounded and evaluates nothing.
 """
 
 import json
@@ -18,9 +18,11 @@ from typing import Protocol
 from pydantic import JsonValue
 
 CALLS_MAX = 64
-"""Calls in one answer, and tries to read one. Each try may pass over the whole text."""
+"""The most calls in one answer, and the most attempts to parse a call. Each attempt may scan the
+whole text."""
 DEPTH_MAX = 32
-"""Far below Python's recursion limit, so all nodes agree on which arguments are too deep."""
+"""The deepest nesting of arguments. It is far below Python's recursion limit, so all nodes agree on
+which arguments are too deep."""
 
 NAME, KEY, VALUE, OTHER_KEY, OTHER_VALUE = "fn73059", "ka73059", "va73059", "kb73059", "vb73059"
 """The probe call is NAME(KEY=VALUE, OTHER_KEY=OTHER_VALUE)."""
@@ -35,13 +37,18 @@ _PYTHON_CONSTANTS: dict[str, JsonValue] = {"True": True, "False": False, "None":
 
 @dataclass(frozen=True, slots=True)
 class Call:
+    """A call of a tool."""
+
     name: str
     arguments: dict[str, JsonValue]
 
     @classmethod
     def checked(cls, name: object, arguments: object) -> "Call":
-        """Returns a call. Raises ValueError unless given a name and an object that UTF-8 JSON can
-        carry."""
+        """Validates and returns a call.
+
+        Raises ValueError unless `name` is a function name and `arguments` is an object that UTF-8
+        JSON can represent.
+        """
         if not (isinstance(name, str) and re.fullmatch(_WORD, name)):
             raise ValueError("a call needs the name of a function")
         if not isinstance(arguments, dict) or _is_too_deep(arguments):
@@ -51,14 +58,19 @@ class Call:
 
 
 class _Body(Protocol):
+    """A parser for the name and arguments of one call."""
+
     def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
-        """The call at `start` and where it ends, or ValueError."""
+        """Returns the call at `start` and the position of its end, or raises ValueError."""
 
 
 class CallSyntax:
-    """A model's syntax of tool calls. `one` and `two` are turns with so many probe calls, without
-    the header and the end token. `two` is None where a turn has one call at most. Raises ValueError
-    if the syntax is of no known kind."""
+    """A parser for a model's tool calls, derived from two examples.
+
+    `one` and `two` are assistant turns with one and two probe calls, without the header and the end
+    token. `two` is None if a turn can have at most one call. Raises ValueError if the syntax is of
+    no known kind.
+    """
 
     def __init__(self, one: str, two: str | None) -> None:
         self._body, start = _body_of(one)
@@ -73,7 +85,7 @@ class CallSyntax:
             self._between = _pattern(two[end : end + _body_of(two[end:])[1]])
 
     def read(self, text: str, tools: Sequence[JsonValue]) -> tuple[str, list[Call]]:
-        """The text around the calls, and the calls. A malformed one stays in the text."""
+        """Returns the text around the calls, and the calls. A malformed call stays in the text."""
         calls: list[Call] = []
         around, kept, position = "", 0, 0
         for _ in range(CALLS_MAX):
@@ -91,7 +103,7 @@ class CallSyntax:
     def _block(
         self, text: str, start: int, tools: Sequence[JsonValue], num_max: int
     ) -> tuple[list[Call], int]:
-        """The calls from `start` up to the last one that is properly closed, and its end."""
+        """Returns the calls from `start` up to the last properly closed one, and their end."""
         calls: list[Call] = []
         num_closed, closed_at = 0, start
         with suppress(ValueError, RecursionError):
@@ -107,7 +119,7 @@ class CallSyntax:
 
 
 def without_shared_start(text: str, other: str) -> str:
-    """`text` from its first tag, word or sign that `other` does not have in the same place."""
+    """Returns `text` without the leading tags, words and symbols that it shares with `other`."""
     pairs = zip(_PIECE.finditer(text), _PIECE.findall(other), strict=False)
     shared = [piece for piece, _ in takewhile(lambda pair: pair[0][0] == pair[1], pairs)]
     return text[shared[-1].end() :] if shared else text
@@ -115,6 +127,8 @@ def without_shared_start(text: str, other: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _JsonObject:
+    """A call written as one JSON object, with the name and the arguments under these keys."""
+
     name_key: str
     arguments_key: str
 
@@ -125,6 +139,8 @@ class _JsonObject:
 
 @dataclass(frozen=True, slots=True)
 class _NameAndJson:
+    """A call written as a name, followed by the arguments as a JSON object."""
+
     name: re.Pattern[str]
 
     def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
@@ -134,7 +150,10 @@ class _NameAndJson:
 
 
 class _NameAndPairs:
-    """A body of a name and pairs. Values are bare text; the tool's schema tells which are JSON."""
+    """A call written as a name, followed by tagged keys and values.
+
+    Values are bare text, and the tool's schema tells which of them are JSON.
+    """
 
     def __init__(self, probe: str) -> None:
         parts = re.split(f"{NAME}|{KEY}|{VALUE}|{OTHER_KEY}|{OTHER_VALUE}", probe)
@@ -163,7 +182,7 @@ class _NameAndPairs:
 
 
 def _body_of(probe: str) -> tuple[_Body, int]:
-    """The kind of the first body in a text with probe calls, and where it starts."""
+    """Returns a parser for the first probe call in the text, and where that call's body starts."""
     name_at = probe.index(NAME)
     arguments: JsonValue = {KEY: VALUE, OTHER_KEY: OTHER_VALUE}
     for brace in re.finditer(r"\{", probe):
@@ -193,7 +212,7 @@ def _parameters_of(name: str, tools: Sequence[JsonValue]) -> Mapping[str, JsonVa
 
 
 def _typed(value: str, schema: JsonValue) -> JsonValue:
-    """The value as JSON, unless it is none or the schema allows a string."""
+    """Parses a value as JSON, unless it is not valid JSON or the schema allows a string."""
     match schema:
         case {"type": "string"}:
             return value
@@ -217,12 +236,15 @@ def _is_too_deep(value: JsonValue) -> bool:
 
 
 def _spaced(delimiter: str) -> str:
+    """Returns a regular expression for the delimiter, with any white space before its pieces."""
     return "".join(rf"\s*{re.escape(piece)}" for piece in _PIECE.findall(delimiter))
 
 
 def _pattern(delimiter: str) -> re.Pattern[str]:
-    """Compiles a delimiter. It begins with a literal, which keeps a search through white space
-    linear."""
+    """Compiles a delimiter.
+
+    The pattern begins with a literal, so that a search through white space takes linear time.
+    """
     return re.compile(_spaced(delimiter).removeprefix(r"\s*"))
 
 

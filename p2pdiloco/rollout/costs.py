@@ -1,14 +1,14 @@
 """The cost model that picks the speculative draft length.
 
-A step over the sequences of a batch commits one token each, and those of their drafts that hold. It
-takes T(batch, tokens) seconds, measured. With the draft tokens of the batch ranked by the chance
-that they hold, the best number n of them maximizes
+A step commits one token for each sequence of the batch, plus the draft tokens that are accepted.
+Its measured duration is T(batch, tokens) seconds. We rank the batch's draft tokens by their chance
+of acceptance, and try the first n, where n maximizes the expected tokens per second:
 
     (batch + sum of the n largest chances) / T(batch, batch + n)
 
-the expected tokens per second; a token of a draft never ranks before the one it follows. (Seer,
-arXiv 2511.14617, and EfficientRollout, 2606.18967, compare the same two sides, for one number of
-drafts per sequence and an acceptance rate in place of each token's own chance.)
+A draft token never ranks before its predecessor. Seer (arXiv 2511.14617) and EfficientRollout
+(arXiv 2606.18967) weigh the same gain and cost, but use one draft length for all sequences, and one
+acceptance rate in place of each token's own chance.
 """
 
 from bisect import bisect_right
@@ -20,9 +20,11 @@ from operator import mul
 WIDTHS = (1, 2, 3, 5, 9, 17)
 """Tokens per sequence at which T is measured; between them it is interpolated."""
 _TRIAL_S_MAX = 0.25
-"""Keeps calibration to some seconds."""
+"""Once a timed step takes longer than this, larger steps are extrapolated. That keeps calibration
+to a few seconds."""
 _WIDE_TOKENS = 64
-"""On a CPU, the fixed cost is then about a third of a step."""
+"""The least size of the step that prices further tokens. On a CPU, the fixed cost is about a third
+of a step of this size."""
 _SMOOTHING = 0.1
 """Weight of a new measurement of a cell."""
 _OUTLIER = 2.0
@@ -35,16 +37,16 @@ _NUM_BINS = 10
 _NUM_LENGTHS = 6
 """The bins of match length: 1 token, up to 3, up to 7, ..., 32 and more."""
 _PRIOR_TRIALS = 4.0
-"""The weight of the drafter's own probability, in trials."""
+"""The weight of the drafter's own probability, as a number of observations."""
 _TRIALS_MAX = 500.0
-"""Older trials fade, as the policy and the texts change."""
+"""A bin's counts are halved at this many observations, because the policy and the texts change."""
 
 
 class CostTable:
     """T(batch, tokens) in seconds, on a grid of batch sizes by tokens per sequence."""
 
     def __init__(self, widths: Sequence[int] = WIDTHS) -> None:
-        """An engine without drafts has no widths but 1."""
+        """Creates an empty table. An engine without drafts passes only the width 1."""
         self._widths = widths
         self._seconds: dict[int, list[float]] = {}
         """The measurements by batch size, one entry for each of the widths."""
@@ -57,10 +59,10 @@ class CostTable:
         return sorted(self._seconds)
 
     def measure(self, batches: Sequence[int], timed: Callable[[int, int], float]) -> None:
-        """Fills the table; `timed(batch, width)` carries out such a step and says what it took.
+        """Fills the table. `timed(batch, width)` runs such a step and returns its duration.
 
-        Beyond `_TRIAL_S_MAX` only one wide step is tried, whose time per token prices the further
-        tokens. A slow step may be mostly a fixed cost, which drafts save.
+        Once steps take longer than `_TRIAL_S_MAX`, only one wide step is timed, and its time per
+        token prices all further tokens. A slow step may be mostly a fixed cost, which drafts save.
         """
         timed, widest = cache(timed), self._widths[-1]
         wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
@@ -90,7 +92,10 @@ class CostTable:
         self._rows = {}
 
     def seconds(self, batch: int, num_tokens: int) -> float:
-        """T, linear between cells and proportional beyond them. Needs a measured table."""
+        """Returns T, which is linear between cells and proportional beyond them.
+
+        The table must have been measured.
+        """
         row = self._rows.get(batch)
         if row is None:
             row = self._rows[batch] = self._row(batch)
@@ -102,7 +107,7 @@ class CostTable:
         return row[index] + share * (row[index + 1] - row[index])
 
     def _row(self, batch: int) -> list[float]:
-        """T of this many sequences, one entry for each of the widths."""
+        """Returns T for this batch size, with one entry for each width."""
         batches = self.batches
         below = max((b for b in batches if b <= batch), default=batches[0])
         above = min((b for b in batches if b >= batch), default=batches[-1])
@@ -113,13 +118,19 @@ class CostTable:
         return [some + share * (more - some) for some, more in zip(low, high, strict=True)]
 
     def _rising(self, batch: int) -> list[float]:
-        """A measured row. More tokens never cost less: what looks so is noise."""
+        """Returns a measured row, made non-decreasing.
+
+        A step with more tokens is faster only by noise.
+        """
         return list(accumulate(self._seconds[batch], max))
 
 
 class Searching:
-    """Rations the search for drafts. While it costs more time than it saves, it backs off for more
-    and more steps, and then probes only a few sequences."""
+    """Decides how many sequences the drafter searches in each step.
+
+    While searching costs more time than it saves, it pauses for more and more steps, and after each
+    pause searches only a few sequences.
+    """
 
     def __init__(self) -> None:
         self._saved_s = self._took_s = 0.0
@@ -143,11 +154,13 @@ class Searching:
 
 
 class Reliability:
-    """Calibrates a drafter's probabilities by acceptance rates, binned by probability and match
-    length. A continuation seen once always claims certainty, which holds only after long matches.
+    """Calibrates a drafter's probabilities against observed acceptance rates.
 
-    It learns from the first token of a draft even if the draft was not tried, since the token that
-    was committed shows whether it would have held.
+    The rates are binned by probability and match length. The drafter claims certainty for a
+    continuation that it has seen once, which is justified only after a long match.
+
+    The first token of a draft is observed even if the draft was not tried, since the committed
+    token shows whether it would have been accepted.
     """
 
     def __init__(self) -> None:
@@ -176,8 +189,10 @@ class Reliability:
 def paying_lengths(
     path_chances: Sequence[Sequence[float]], batch: int, seconds: Callable[[int, int], float]
 ) -> list[int]:
-    """Returns the length of each draft to try, for a step of `batch` sequences that costs
-    `seconds`."""
+    """Returns how many tokens of each draft to try, so as to maximize the expected speed.
+
+    `seconds` is the cost T(batch, tokens) of a step.
+    """
     ranked = sorted(
         ((chance, index) for index, chances in enumerate(path_chances) for chance in chances),
         key=lambda entry: -entry[0],

@@ -1,12 +1,13 @@
-"""The rollout engine: continuous batching with speculative decoding.
+"""The built-in rollout engine: continuous batching with speculative decoding.
 
-One step: `schedule` decides which tokens the model sees, `run` computes their logits, `postprocess`
-commits what the sampling rule gives. A sequence's new tokens are what it has pending (a chunk of
-its prompt, or its newest token) and, when that is all, a draft.
+In each step, `schedule` decides which tokens the model sees, `run` computes their logits, and
+`postprocess` commits the tokens that the sampling rule picks. A sequence contributes its pending
+tokens, which are a chunk of its prompt or its newest token. The newest token may be followed by a
+speculative draft.
 
-An exact engine's tokens are a function of weights, prompt, sampling, trajectory and position
-(verify.py): whatever else it does, it may not and does not change them. Otherwise the same noise
-meets logits in the model's own precision, so rounding decides near ties.
+In an exact engine, tokens depend only on the weights, prompt, sampling parameters, trajectory and
+position (verify.py). No optimization may change them. An engine that is not exact adds the same
+noise to logits in the model's own precision, so rounding decides near ties.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,25 +35,32 @@ from p2pdiloco.rollout.suffix import Draft, Drafter
 from p2pdiloco.rollout.verify import Position, logits_in_chunks, settle
 
 DRAFT_TOKENS_MAX = 32
-"""Longer drafts hardly ever hold to the end, and drafting takes time too."""
+"""The longest draft. Longer ones are hardly ever accepted whole, and drafting takes time too."""
 
 CALIBRATION_TOKENS = 256
-"""Context of the steps that are timed, at most. Work at other lengths corrects the table."""
+"""The longest context in a calibration step. Real steps at other lengths correct the cost table."""
 _CALIBRATION_SLOTS = CALIBRATION_TOKENS + WIDTHS[-1]
 _SMOOTHING = 0.05
 """The weight of a step in the average size of the rows. It is small because prefixes must last
 until their next turn, and a brief lull must not admit a burst."""
 _TRIALS = 3
-"""The timings of each step. The fastest counts: other programs only ever slow a step down."""
+"""How often a calibration step is timed. The fastest time counts, because other programs can only
+slow a step down."""
 _TRIALS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
 _ADAPTER_SWAPS_PER_PROBE = 16
-"""Rounding errors come mostly from the base, which stays, and a probe takes a float64 pass."""
+"""With an adapter, the tie-breaker's margin is measured only once in this many weight swaps.
+
+Rounding errors come mostly from the unchanged base model, and a measurement takes a float64 pass.
+"""
 _NARROW_TOKENS_MAX = 2
-"""oneDNN repacks 16-bit weights for each product. With so few tokens, torch's own kernel is up to
-twice as fast."""
+"""Up to this many tokens, a 16-bit pass on the CPU bypasses oneDNN.
+
+oneDNN repacks 16-bit weights for each product, so torch's own kernel is then up to twice as fast.
+"""
 _HALVINGS_MAX = 6
-"""They leave one of 64 rows, and 4 of 256 prompt tokens in a step."""
+"""How often the limits may be halved. Six halvings leave 1 of 64 rows, and 4 of 256 prompt tokens
+per step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +73,7 @@ class Limits:
     """Sequences that run at once."""
     num_waiting_max: int = 256
     chunk_tokens: int = 256
-    """Prompt tokens per step, for which decoding sequences may have to wait."""
+    """The most prompt tokens in one step. Sequences that are decoding may have to wait for them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +108,11 @@ class Engine:
         is_exact: bool = True,
         recomputes: bool = True,
     ) -> None:
-        """`clock` gives seconds; what a step takes decides how much is drafted, nothing else.
+        """Prepares the model, or raises UserError if the engine cannot compute it.
 
-        Without a drafter nothing is drafted, without `reuse` each prompt is computed whole. Raises
-        UserError if the engine cannot compute this model.
+        `clock` returns seconds. The duration of steps affects only how much is drafted. Without a
+        `drafter`, nothing is drafted. Without `reuse`, each prompt is computed whole. Without
+        `recomputes`, running requests keep their keys and values when the weights change.
         """
         self._passing, self.referee = prepare_and_check(model, is_exact=is_exact)
         self.model = model
@@ -158,7 +167,10 @@ class Engine:
 
     @property
     def prefix_tokens(self) -> int:
-        """The room for prefixes beside the rows, which hold copies; at least 1."""
+        """The cache slots that the rows leave for prefixes; at least 1.
+
+        A row holds its own copy of its prefix.
+        """
         return max(1, self.cache.num_slots_allowed - round(self._row_slots))
 
     def num_rows_of(self, length_max: int) -> int:
@@ -194,7 +206,7 @@ class Engine:
 
     @torch.inference_mode()
     def shrink(self) -> None:
-        """Frees the cache, and halves it, the rows and the chunks of prompts."""
+        """Frees the cache, and halves the limits on the cache, the rows and the prompt chunks."""
         if self._num_halvings == _HALVINGS_MAX:
             raise UserError(
                 f"out of memory on {self.model.device} with one sequence at a time; close other "
@@ -229,7 +241,7 @@ class Engine:
         return progress
 
     def schedule(self) -> list[_Work]:
-        """Every decoding sequence, with drafts as far as they pay, and a chunk of prompts."""
+        """Plans a step: each decoding sequence with its draft, and a chunk of prompt tokens."""
         for admitted in self.scheduler.admit():
             if self._drafter is not None:
                 self._drafter.start(admitted.request.id, admitted.tokens)
@@ -248,7 +260,7 @@ class Engine:
         return sorted(works, key=lambda work: order[id(work.segment)])
 
     def run(self, works: Sequence[_Work]) -> Tensor:
-        """Logits [N, V] of all scored and wanted places, in the order of the works."""
+        """Returns the logits [N, V] of all scored and wanted positions, in the order of `works`."""
         wanted: list[int] = []
         end = 0
         for work in works:
@@ -257,8 +269,10 @@ class Engine:
         return self._forward([w.segment for w in works], wanted)
 
     def postprocess(self, works: Sequence[_Work], logits_NV: Tensor) -> list[Progress]:
-        """Commits tokens, keeps finished prefixes, frees finished rows. If memory runs out, nothing
-        has been committed."""
+        """Commits tokens, caches finished prefixes, and frees the rows of finished requests.
+
+        If memory runs out, nothing has been committed.
+        """
         scored, logits_NV = self._score_prompts(works, logits_NV)
         _constrain(works, logits_NV)
         positions = [p for work in works for p in self._positions(work)]
@@ -286,8 +300,10 @@ class Engine:
 
     @torch.inference_mode()
     def calibrate(self) -> None:
-        """Times steps of many sizes, so that drafts are tried only where they pay. Until then every
-        draft is tried whole. The engine must be idle."""
+        """Times steps of many sizes, so that drafts are tried only where they save time.
+
+        Before calibration, every draft is tried whole. The engine must be idle.
+        """
         assert not self.has_work, "calibrate an idle engine"
         num_fitting = max(1, self.cache.num_slots_allowed // _CALIBRATION_SLOTS)
         num_rows_max = min(self.scheduler.num_rows_max, num_fitting)
@@ -317,6 +333,7 @@ class Engine:
             return self._passing(segments, self.cache.rows, wanted)
 
     def _observe(self, works: Sequence[_Work], num_committed: int, seconds: float) -> None:
+        """Records a step's duration. Steps that mix decoding and prefill update no speed."""
         self.busy_s += seconds
         num_tokens = sum(len(work.segment.tokens) for work in works)
         if all(work.num_wanted == len(work.segment.tokens) for work in works):
@@ -348,7 +365,7 @@ class Engine:
         return self._clock() - started
 
     def _decoding(self, decoding: Sequence[tuple[int, Running]]) -> list[_Work]:
-        """Newest token and paying draft of each of these (row, sequence)."""
+        """Returns the work for each (row, sequence): its newest token and its worthwhile draft."""
         guesses, lengths = self._drafts([running for _row, running in decoding])
         works = []
         for (row, running), guess, length in zip(decoding, guesses, lengths, strict=True):
@@ -382,8 +399,10 @@ class Engine:
         return guesses, lengths
 
     def _guess(self, running: Running) -> Draft:
-        """Returns a draft that fits both the request's limit and the row. A constraint gives the
-        mask of one place only, so its request gets none."""
+        """Returns a draft that fits both the request's limit and its row.
+
+        A constrained request gets no draft, because a constraint masks only one position at a time.
+        """
         num_tokens_max = min(DRAFT_TOKENS_MAX, running.length_reserved - len(running.tokens) - 1)
         if self._drafter is None or num_tokens_max <= 0 or running.request.constraint:
             return Draft()
@@ -392,7 +411,7 @@ class Engine:
     def _score_prompts(
         self, works: Sequence[_Work], logits_NV: Tensor
     ) -> tuple[list[tuple[_Work, list[Token]]], Tensor]:
-        """Returns the tokens that the works score, and the remaining logits, which are wanted."""
+        """Scores prompt tokens. Returns them by work, and the remaining logits for sampling."""
         if not any(work.num_scored for work in works):
             return [], logits_NV
         sizes = [size for work in works for size in (work.num_scored, work.num_wanted)]
@@ -408,7 +427,7 @@ class Engine:
         return scored, torch.cat(parts[1::2])
 
     def _positions(self, work: _Work) -> list[Position]:
-        """The places whose logits the work wants: after the last token, and after each drafted."""
+        """Returns the positions to sample: after the last token, and after each draft token."""
         return [
             Position.after(work.running, work.draft[:index]) for index in range(work.num_wanted)
         ]
@@ -420,6 +439,7 @@ class Engine:
         choices: Sequence[Choice],
         logits_NV: Tensor,
     ) -> list[Choice]:
+        """Returns the tokens to commit for one sequence, and updates the statistics of drafts."""
         request = work.running.request
         if request.constraint or not request.breaks_ties:
             choices = [replace(choice, certain=True) for choice in choices]

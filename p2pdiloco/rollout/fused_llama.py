@@ -1,15 +1,17 @@
 """A fused packed pass for Llama: the same math in a third of the calls.
 
-A small model spends most of a step in the layers' Python, not in arithmetic. For the architecture
-most used (`model_type` "llama" as presets and most checkpoints have it) this pass calls the same
-kernels without the modules: normalization is one call, and queries, keys and values are one matrix
-product, as are gate and up. Their weights become views of joint tensors, so that what overwrites a
-parameter in place is seen here; nothing is kept twice. LoRA matrices are joined in the same way.
-A frozen base in 16 bits on the CPU stays as it is: its pages are those of the checkpoint's file,
-which the learner maps too.
+A small model spends most of a step in the layers' Python code, not in arithmetic. For the most
+common architecture (`model_type` "llama", as in the presets and most checkpoints), this pass calls
+the same kernels without the modules. Normalization is one call. Queries, keys and values are one
+matrix product, as are the gate and up projections.
 
-Its logits differ from the modules' in the last bits only, which the tie-breaker (verify.py) allows
-for; `lean_pass` gives None for models that it does not know for sure.
+The weights become views of joint tensors, so nothing is stored twice, and the pass sees any
+in-place update of a parameter. LoRA matrices are joined in the same way. A frozen 16-bit base on
+the CPU is not joined, because it is mapped from the checkpoint's file, whose pages the learner
+shares.
+
+The logits differ from the modules' only in the last bits, which the tie-breaker (verify.py) allows
+for. `lean_pass` returns None for any model that it does not recognize exactly.
 
 Shapes: T tokens of the pass, N wanted ones, E width, H query heads, K key-value heads, D head size.
 """
@@ -31,7 +33,8 @@ LARGE = 1 << 18
 """A weight with this many elements does not stay in the CPU cache between steps."""
 
 Pass = Callable[[Sequence[Segment], Rows, Sequence[int]], Tensor]
-"""Logits [N, V] at the wanted tokens; the rows then hold the keys and values of all."""
+"""A forward pass. It returns the logits [N, V] at the wanted tokens, and stores the keys and values
+of all tokens in the rows."""
 
 
 def lean_pass(model: PreTrainedModel) -> Pass | None:
@@ -50,6 +53,8 @@ def lean_pass(model: PreTrainedModel) -> Pass | None:
 
 
 class _LeanLlama:
+    """The fused `Pass` over a whole Llama model."""
+
     def __init__(self, model: PreTrainedModel) -> None:
         decoder = model.model
         self._rotary = decoder.rotary_emb
@@ -75,6 +80,8 @@ class _LeanLlama:
 
 
 class _Layer:
+    """One fused decoder layer. `turns` are the cosines and sines of the rotary embedding."""
+
     def __init__(self, layer: nn.Module, config: PretrainedConfig, is_mapped: bool) -> None:
         attention, mlp = layer.get_submodule("self_attn"), layer.get_submodule("mlp")
         self._head_size: int = (
@@ -109,7 +116,7 @@ class _Layer:
 
 
 class _Projection:
-    """Linear layers with one input, as one product, plus two for all their LoRA terms."""
+    """Linear layers that share an input, computed as one product, plus two for all LoRA terms."""
 
     def __init__(self, is_mapped: bool, parent: nn.Module, *names: str) -> None:
         layers = [parent.get_submodule(name) for name in names]
@@ -142,7 +149,7 @@ class _Projection:
 
 
 class _Lora(NamedTuple):
-    """The layer adds `scale * b @ a` to its weight."""
+    """A layer's LoRA adapter, which adds `scale * b @ a` to its weight."""
 
     a: nn.Parameter
     b: nn.Parameter
@@ -159,7 +166,7 @@ def _lora_of(layer: nn.Module) -> _Lora | None:
 
 
 def _has_only_plain_lora(model: PreTrainedModel) -> bool:
-    """Whether the adapter, if any, is what `models.adapters` makes, in the base's precision."""
+    """Returns whether any adapter is a plain LoRA, in the precision of its base model."""
     configs = list(getattr(model, "peft_config", {}).values())
     variants = ("use_dora", "lora_bias", "rank_pattern", "alpha_pattern", "modules_to_save")
     return (
@@ -171,6 +178,8 @@ def _has_only_plain_lora(model: PreTrainedModel) -> bool:
 
 
 class _Norm:
+    """An RMS normalization in one call."""
+
     def __init__(self, norm: nn.Module, config: PretrainedConfig) -> None:
         self._weight = _weight(norm)
         self._epsilon: float = config.rms_norm_eps
@@ -180,7 +189,7 @@ class _Norm:
 
 
 def _rotate(heads_THD: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Rotary position embedding, of the two halves of each head."""
+    """Applies the rotary position embedding to the two halves of each head."""
     low, high = heads_THD.chunk(2, dim=-1)
     return heads_THD * cos + torch.cat((-high, low), dim=-1) * sin
 

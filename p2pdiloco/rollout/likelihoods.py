@@ -1,8 +1,8 @@
-"""Reports how likely given tokens were, and which others were likeliest in their place.
+"""Reports the log-probabilities of given tokens, and the likeliest alternatives to them.
 
-Nothing here chooses a token. Log-probabilities are in the convention of sampling.py.
+Nothing here chooses a token. Log-probabilities follow the convention of sampling.py.
 
-Shapes: N places, V tokens in the vocabulary, A alternatives.
+Shapes: N positions, V tokens in the vocabulary, A alternatives.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,7 +16,7 @@ from p2pdiloco.rollout.request import Alternative, Token
 LOGPROB_MIN = -9999.0
 """The log-probability of an impossible token, as in OpenAI's API. JSON has no infinity."""
 _PLACES_AT_ONCE = 16
-"""The float32 copies of so many rows are small beside the logits of a step."""
+"""Positions per chunk. The float32 copies of this many rows are small beside a step's logits."""
 
 
 def score(
@@ -38,8 +38,11 @@ def score(
 def with_alternatives(
     chosen: Sequence[Token], logits_NV: Tensor, temperature: float, num_alternatives: int
 ) -> list[Token]:
-    """Adds the likeliest tokens of each place. Where the chosen token is among them, it has the
-    same log-probability there to the last bit, since clients compare the two."""
+    """Returns the chosen tokens with the likeliest alternatives at each position.
+
+    If the chosen token is among its alternatives, both have exactly the same log-probability, since
+    clients compare them.
+    """
     alternatives = (
         likeliest
         for _span, logprobs_NV in _logprobs(logits_NV, temperature or 1.0)

@@ -1,7 +1,8 @@
-"""Prepares a model for the engine and checks its logits, or refuses it.
+"""Prepares a model for the engine, and refuses it unless the engine computes it correctly.
 
-Architectures can mix tokens in ways that the packed pass does not see. So a few sequences are
-prefilled and decoded together, and their logits must be those of the unmodified model.
+An architecture can mix tokens in ways that the packed pass does not see. The check therefore
+prefills and decodes a few sequences together, and compares their logits with those of the
+unmodified model.
 """
 
 from collections.abc import Sequence
@@ -27,10 +28,10 @@ from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.verify import NoTieBreaker, TieBreaker, plain_logits
 
 TOLERANCE = 1e-3
-"""Relative to the largest logit. Float32 rounding stays below 1e-4, and a lost context is far
-above."""
+"""The allowed error, relative to the largest logit. Float32 rounding stays below 1e-4, and losing
+part of the context causes far more."""
 _ROUNDINGS = 16
-"""The tolerance of weights in half precision, in their epsilons."""
+"""The allowed relative error with 16-bit weights, in machine epsilons."""
 _ENDS = ((33, 34, 37, 38), (2, 3, 4, 5))
 """The length of each sequence after each pass: prompts, a token each, a draft, a token each."""
 _LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
@@ -39,7 +40,10 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 @torch.no_grad()
 def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple[Pass, TieBreaker]:
-    """Prepares the model in place. Raises UserError unless the engine computes what it does."""
+    """Prepares the model in place, and returns its forward pass and its tie-breaker.
+
+    Raises UserError unless the engine's logits match those of the unmodified model.
+    """
     if is_exact and not traits_of(model.device).has_float64:
         raise UserError(
             f"exact rollouts need float64, which {model.device.type} lacks; move the model to the "
@@ -65,12 +69,12 @@ def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple
 
 
 def rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
-    """The largest difference from these logits that another order of operations explains."""
+    """Returns the largest deviation from these logits that rounding can explain."""
     return max(TOLERANCE, _ROUNDINGS * torch.finfo(dtype).eps) * logits_TV.abs().max().item()
 
 
 def _require_supported(model: PreTrainedModel) -> None:
-    """Refuses what a short trial might not show."""
+    """Refuses unsupported features that the short test sequences might not reveal."""
     config = model.config.get_text_config()
     if other := sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES):
         raise _refusal(model, f"it has layers of the type {', '.join(other)}")
@@ -87,7 +91,7 @@ def _sequences(model: PreTrainedModel) -> list[list[int]]:
 
 
 def _unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
-    """[T, V] of each sequence, up to its first near tie between experts."""
+    """Returns the logits [T, V] of each sequence, up to its first near tie between experts."""
     if model.config._attn_implementation == ATTENTION:
         model.set_attn_implementation("eager")
     model.eval()
@@ -101,6 +105,7 @@ def _unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]
 def _decoded(
     model: PreTrainedModel, passing: Pass, sequences: Sequence[Sequence[int]]
 ) -> list[Tensor]:
+    """Returns the logits [T, V] of each sequence, computed together in the passes of `_ENDS`."""
     rows = Rows(model)
     rows.resize(len(sequences), max(map(len, sequences)))
     logits: list[list[Tensor]] = [[] for _ in sequences]

@@ -1,8 +1,8 @@
 """Measures the engine's speed on real work, for the dispatcher.
 
-The cost table (costs.py) says what a step of so many tokens takes. What a sequence gains from its
-drafts depends on the texts, and is learnt from the steps that decode: how much longer or shorter a
-token took than in a step without drafts.
+The cost table (costs.py) gives the duration of a step by its number of tokens. The gain from drafts
+depends on the texts, so it is learnt from decoding steps, as the time per token relative to a step
+without drafts.
 """
 
 from p2pdiloco.rollout.costs import CostTable
@@ -14,7 +14,7 @@ _RATIO_MAX = 2.0
 
 
 class Pace:
-    """The measured speeds, by the engine's clock. It is empty until `costs` are measured."""
+    """The engine's speeds, by its own clock. `token_s` is empty until the costs are measured."""
 
     def __init__(self, costs: CostTable) -> None:
         self._costs = costs
@@ -29,8 +29,10 @@ class Pace:
         self._prefill_s += _SMOOTHING * (seconds - self._prefill_s)
 
     def decoded(self, batch: int, num_tokens: int, seconds: float) -> None:
-        """Records a decoding step and the tokens that it committed. One that only scores a prompt
-        of one token commits none, and says nothing about the time of a token."""
+        """Records a decoding step and the number of tokens that it committed.
+
+        A step that only scores a one-token prompt commits nothing, and is ignored.
+        """
         if not (self._costs.batches and num_tokens):
             return
         ratio = seconds * batch / num_tokens / self._costs.seconds(batch, batch)

@@ -1,13 +1,15 @@
 """One forward pass over the new tokens of many sequences, without padding.
 
-A transformers model runs on one row of T tokens, those of all sequences one after another, with
-explicit positions, so its matrix products see no padding. Only attention knows sequences: our
-attention function (`ATTENTION`, chosen by `prepare`) writes the new keys and values into the
-working cache and attends group by group. A group is a span of cache rows whose queries are padded
-to one width. An architecture works if its tokens meet only in the attention interface, causally,
-with or without a sliding window; model_check.py refuses the others.
+A transformers model runs on one row of T tokens, in which the sequences follow each other with
+explicit positions. Its matrix products therefore see no padding. Only attention tells the sequences
+apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys and values
+into the cache, and attends group by group. A group is a span of cache rows whose queries are padded
+to one width.
 
-Called without a `packed` argument the same model is a plain causal model on one or more sequences.
+An architecture works if its tokens interact only through causal attention, with or without a
+sliding window. model_check.py refuses all others.
+
+Called without a `packed` argument, the same model is a plain causal model.
 
 Shapes: T new tokens of the pass, R rows of a group, W its width, L its longest context, H heads,
 K key-value heads, D head size, V vocabulary.
@@ -32,7 +34,7 @@ so that a chunk of a prompt does not pad the others."""
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """New tokens of one sequence: they follow the `start` tokens that its row already holds."""
+    """The new tokens of one sequence, which follow the `start` tokens that its row holds."""
 
     row: int
     start: int
@@ -46,8 +48,10 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Rows [first, first + R) attend together. Padding repeats the pass's first token; its result
-    is dropped."""
+    """The cache rows [first, first + R), which attend in one call.
+
+    Padding repeats the first token of the pass, and its output is dropped.
+    """
 
     first: int
     num_rows: int
@@ -65,7 +69,10 @@ class _Group:
     _views: dict[Window | None, tuple[slice, Tensor | None]] = field(default_factory=dict)
 
     def view(self, window: Window | None, like: Tensor) -> tuple[slice, Tensor | None]:
-        """The slots that some query sees, and their mask; None if all queries see all of them."""
+        """Returns the slots that any query sees, and their mask.
+
+        The mask is None if every query sees all of these slots.
+        """
         if window not in self._views:
             lowest = min(map(min, self.positions))
             first, mask = first_seen(lowest, window), None
@@ -77,7 +84,7 @@ class _Group:
 
 
 class Packed:
-    """The layout of one pass's tokens. The segments come `in_pass_order`."""
+    """The layout of one pass's tokens. The segments must be sorted by `in_pass_order`."""
 
     def __init__(self, segments: Sequence[Segment], rows: Rows) -> None:
         self._rows = rows
@@ -99,7 +106,7 @@ class Packed:
         window: Window | None = None,
         softcap: float | None = None,
     ) -> Tensor:
-        """Stores the new keys and values of the layer; the attention output [T, H, D]."""
+        """Stores the layer's new keys and values, and returns the attention output [T, H, D]."""
         keys, values = self._rows.layers[layer]
         keys[self._rows_T, :, self.positions_T] = key_TKD
         values[self._rows_T, :, self.positions_T] = value_TKD
@@ -121,7 +128,7 @@ class Packed:
         return groups
 
     def _group(self, segments: Sequence[Segment], offset: int) -> _Group:
-        """The group of these segments, whose tokens begin at `offset` in the pass."""
+        """Returns the group of these segments, whose tokens begin at `offset` in the pass."""
         device = self._rows.device
         first = min(s.row for s in segments)
         num_rows = max(s.row for s in segments) + 1 - first
@@ -150,7 +157,7 @@ class Packed:
 
 
 def in_pass_order(segments: Sequence[Segment]) -> list[Segment]:
-    """The order in which `Packed` takes segments: those that share a group first."""
+    """Sorts segments as `Packed` needs them: the short ones, which share a group, come first."""
     return sorted(segments, key=lambda segment: len(segment.tokens) > WIDTH_SHARED_MAX)
 
 
@@ -163,8 +170,11 @@ def prepare(model: PreTrainedModel) -> None:
 
 
 def num_positions(model: PreTrainedModel) -> int:
-    """Returns the model's longest sequence. Learned position embeddings end there, and LongRoPE
-    would change the embedding of all tokens of a pass."""
+    """Returns the length of the longest sequence that the engine can compute with this model.
+
+    Learned position embeddings end there. Beyond its original length, LongRoPE would change the
+    embedding of all tokens of a pass.
+    """
     config = model.config.get_text_config()
     rope = getattr(config, "rope_parameters", None) or {}
     if rope.get("rope_type") == "longrope":
@@ -176,7 +186,10 @@ def num_positions(model: PreTrainedModel) -> int:
 def forward(
     model: PreTrainedModel, segments: Sequence[Segment], rows: Rows, wanted: Sequence[int]
 ) -> Tensor:
-    """Logits [len(wanted), V] at these tokens of the pass; the rows then hold its keys, values."""
+    """Runs one packed pass, and returns the logits [len(wanted), V] at the `wanted` tokens.
+
+    The keys and values of all tokens are stored in `rows`.
+    """
     packed = Packed(segments, rows)
     logits: Tensor = model(
         input_ids=packed.tokens_T[None],
@@ -189,7 +202,7 @@ def forward(
 
 
 def _window(local_size: int | None = None, **_options: object) -> Window | None:
-    """transformers' mask interface. Only the mask tells reliably which layers have a window."""
+    """Implements transformers' mask interface. Only it shows reliably if a layer has a window."""
     return None if local_size is None else Window(local_size)
 
 
@@ -204,7 +217,7 @@ def _attention(
     softcap: float | None = None,
     **_options: object,
 ) -> tuple[Tensor, None]:
-    """transformers' attention interface: query [B, H, T, D] to output [B, T, H, D]."""
+    """Implements transformers' attention interface: query [B, H, T, D] to output [B, T, H, D]."""
     if isinstance(attention_mask, Tensor):
         raise ValueError("its layers attend with a mask of their own")
     options = scaling, attention_mask, softcap
@@ -224,7 +237,7 @@ def _attend_group(
     window: Window | None,
     softcap: float | None,
 ) -> Tensor:
-    """Output [tokens of the group, H, D]."""
+    """Returns the attention output [tokens of the group, H, D]."""
     rows = slice(group.first, group.first + group.num_rows)
     slots, mask = group.view(window, keys)
     if group.source_RW is None:

@@ -28,7 +28,7 @@ def require_answerable(model: PreTrainedModel, request: Request) -> None:
 
 @torch.inference_mode()
 def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
-    """Gives the model these weights, in place. Raises ValueError if they are of another model."""
+    """Copies the weights into the model. Raises ValueError if they belong to another model."""
     for name, parameter in _replaced(model, weights).items():
         parameter.copy_(weights[name].to(parameter.dtype))
 

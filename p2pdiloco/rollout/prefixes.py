@@ -1,8 +1,8 @@
-"""The prefix cache: a tree of the keys and values of token blocks.
+"""The prefix cache: a tree that stores keys and values by blocks of tokens.
 
-A path from the root spells a prefix; each node holds one block's keys and values. Turns of one
-trajectory share their history, trajectories of a group their prompt. The tree belongs to one policy
-version: other weights have other keys and values, so a swap of weights clears it.
+A path from the root spells a prefix, and each node holds one block's keys and values. The turns of
+a trajectory thus share their history, and the trajectories of a group share their prompt. Keys and
+values depend on the weights, so a weight swap clears the tree.
 """
 
 from collections import OrderedDict
@@ -12,11 +12,14 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 BLOCK_TOKENS = 16
-"""Small enough that little of a shared prompt is computed twice, large enough to copy well."""
+"""Tokens per block: few enough that little of a shared prompt is computed twice, and enough for
+efficient copying."""
 
 
 @dataclass(eq=False, slots=True)
 class _Node:
+    """One block of tokens in the tree."""
+
     parent: "_Node | None"
     block: tuple[int, ...]
     slots: Tensor | None
@@ -25,7 +28,7 @@ class _Node:
 
 
 class PrefixTree:
-    """A tree of whole blocks, which the caller bounds by `evict`."""
+    """A tree of whole blocks. The caller limits its size by calling `evict`."""
 
     def __init__(self) -> None:
         self._root = _Node(None, (), None)
@@ -39,17 +42,17 @@ class PrefixTree:
         return len(self._by_age) * BLOCK_TOKENS
 
     def match(self, tokens: Sequence[int]) -> list[Tensor]:
-        """The stored blocks of the longest known prefix, which counts as used."""
+        """Returns the blocks of the longest stored prefix, and marks them as recently used."""
         path = self._path(tokens)
         self._touch(path)
         return [node.slots for node in path if node.slots is not None]
 
     def num_matched(self, tokens: Sequence[int]) -> int:
-        """Tokens of the longest known prefix; asking does not count as use."""
+        """Returns the length of the longest stored prefix, without marking it as used."""
         return len(self._path(tokens)) * BLOCK_TOKENS
 
     def insert(self, tokens: Sequence[int], stored: Callable[[int, int], Tensor]) -> None:
-        """Adds the whole blocks of this prefix; `stored(start, end)` copies what is missing."""
+        """Adds the whole blocks of `tokens`. `stored(start, end)` supplies each missing block."""
         path = self._path(tokens)
         node = path[-1] if path else self._root
         for start in range(len(path) * BLOCK_TOKENS, _whole(tokens), BLOCK_TOKENS):
@@ -61,7 +64,7 @@ class PrefixTree:
         self._touch(path)
 
     def evict(self, num_slots: int) -> None:
-        """Frees the least recently used blocks, at least so many slots or all there are."""
+        """Frees the least recently used blocks, until `num_slots` are freed or none is left."""
         for _ in range(-(-num_slots // BLOCK_TOKENS)):
             if not self._by_age:
                 return
@@ -70,7 +73,7 @@ class PrefixTree:
             del leaf.parent.children[leaf.block]
 
     def clear(self) -> None:
-        """Forgets everything, and frees it at once: parents and children hold each other."""
+        """Empties the tree, and breaks its reference cycles so that the memory is freed at once."""
         for node in self._by_age:
             node.parent, node.slots = None, None
             node.children.clear()
@@ -95,4 +98,5 @@ class PrefixTree:
 
 
 def _whole(tokens: Sequence[int]) -> int:
+    """Returns the number of tokens that fill whole blocks."""
     return len(tokens) - len(tokens) % BLOCK_TOKENS

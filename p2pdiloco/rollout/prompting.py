@@ -1,7 +1,7 @@
-"""Encodes text and messages as a model's prompt, and decodes its answer.
+"""Encodes text and messages as a model's prompt, and decodes the model's answer.
 
-What the model has written stays in tokens. Only what comes after it is rendered, so a template that
-rewrites earlier turns cannot change them.
+The tokens that the model has generated are never encoded again. Only the text after them is
+rendered, so a chat template that rewrites earlier turns cannot change them.
 """
 
 import re
@@ -27,7 +27,7 @@ _DATE_CALL = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
 def end_tokens_of(
     tokenizer: PreTrainedTokenizerBase, generation: GenerationConfig | None
 ) -> tuple[int, ...]:
-    """The end tokens of the tokenizer, its chat template and the generation settings."""
+    """Returns the end tokens of the tokenizer, its chat template and the generation settings."""
     own = generation.eos_token_id if generation else None
     tokens = {tokenizer.eos_token_id, *([own] if isinstance(own, int) else own or ())}
     known = {token for token in tokens if token is not None and 0 <= token < len(tokenizer)}
@@ -35,9 +35,14 @@ def end_tokens_of(
 
 
 class Prompter:
-    """Renders prompts for one model. Methods raise ValueError, with the cause, for messages that
-    the template cannot render. Unless it `fixes_date`, a template prints that of today. Unless
-    it `knows_defaults`, it takes their lines for part of the template, as 0.5.0 does."""
+    """Renders prompts for one model.
+
+    Methods raise ValueError, with the cause, for messages that the chat template cannot render.
+
+    With `fixes_date`, a template prints `TEMPLATE_DATE` in place of today's date. With
+    `knows_defaults`, the lines in which a run has written its prompt defaults into the template are
+    recognized. Otherwise they count as the template's own text, as in release 0.5.0.
+    """
 
     def __init__(
         self,
@@ -63,7 +68,7 @@ class Prompter:
         return ToolFormat(self.tokenizer, self._apply_template, self._ends)
 
     def text_prompt(self, text: str) -> list[int]:
-        """Begins with the start token, where the tokenizer uses one."""
+        """Encodes plain text, with the start token in front if the tokenizer uses one."""
         tokens = self._encode(text)
         return tokens if tokens[:1] == self._start else self._start + tokens
 
@@ -73,7 +78,10 @@ class Prompter:
         tools: Sequence[JsonValue] = (),
         arguments: Mapping[str, JsonValue] | None = None,
     ) -> list[int]:
-        """`arguments` are variables of the template, such as `enable_thinking`."""
+        """Encodes a chat up to the start of the assistant's turn.
+
+        `arguments` are variables of the template, such as `enable_thinking`.
+        """
         require_template_variables(arguments or (), self.tokenizer)
         return self._encode(self._render(messages, tools, opens_turn=True, arguments=arguments))
 
@@ -99,23 +107,23 @@ class Prompter:
         return self.continuation(rest[closing.end() :] if closing else rest)
 
     def continuation(self, text: str) -> list[int]:
-        """Encodes text that follows other tokens, so without the space that some put in front."""
+        """Encodes text that follows other tokens, without the leading space of some tokenizers."""
         tokens, num_context = self._encode(f"\n{text}"), len(self._context)
         return tokens[num_context:] if tokens[:num_context] == self._context else self._encode(text)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """The text of an answer, with its first space and without its end token."""
+        """Returns the text of an answer, with any leading space and without the end token."""
         kept = tokens[:-1] if tokens and tokens[-1] in self.end_tokens else tokens
         return self._decode([*self._context, *kept]).removeprefix(self._decode(self._context))
 
     def message(self, answer: str, tools: Sequence[JsonValue] = ()) -> Message:
-        """The assistant's message. Only with `tools` is the answer searched for calls."""
+        """Returns the answer as an assistant's message. Calls are parsed only with `tools`."""
         if tools:
             return self.tool_format.message(answer, tools)
         return {"role": "assistant", "content": answer}
 
     def line_break_tokens(self) -> frozenset[int]:
-        """All tokens whose text contains a line break."""
+        """Returns all tokens whose text contains a line break."""
         texts = self.tokenizer.batch_decode([[token] for token in range(len(self.tokenizer))])
         return frozenset(token for token, text in enumerate(texts) if "\n" in text)
 

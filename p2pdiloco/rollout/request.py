@@ -33,7 +33,7 @@ class Constraint(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One turn: tokens that continue a prompt."""
+    """A request to continue a prompt by one turn."""
 
     id: str
     """Unique among the requests of an engine at one time."""
@@ -44,17 +44,17 @@ class Request:
     num_tokens_max: int
     sampling: Sampling
     stop_tokens: frozenset[int] = frozenset()
-    """The first of these that is generated is the last token."""
+    """The answer ends with the first of these tokens that is generated."""
     num_alternatives: int = 0
     """How many of the likeliest tokens are reported beside each token."""
     scores_prompt: bool = False
     """Whether the prompt's own tokens are reported, from the second on."""
     constraint: Constraint | None = None
     breaks_ties: bool = True
-    """Whether an exact engine settles near ties in float64. It never does under a constraint."""
+    """Whether an exact engine settles near ties in float64. With a `constraint`, it never does."""
     slice_tokens: int | None = None
-    """Cache is reserved for so many tokens of the answer at a time, and after each slice the
-    requests that wait go first. None reserves it for the whole answer."""
+    """Cache is reserved for this many answer tokens at a time, and waiting requests go first after
+    each slice. With None, it is reserved for the whole answer."""
 
     def __post_init__(self) -> None:
         if not self.prompt:
@@ -68,7 +68,7 @@ class Request:
 
     @property
     def length_max(self) -> int:
-        """Tokens of prompt and answer."""
+        """The greatest length of prompt and answer together."""
         return len(self.prompt) + self.num_tokens_max
 
 
@@ -118,7 +118,7 @@ class Running:
     is_stale: bool = False
     """Whether its row has keys and values of earlier weights, which no other request may reuse."""
     num_scored: int = 0
-    """Leading places of the prompt at which the following token has been scored."""
+    """The number of leading prompt positions whose next token has been scored."""
     length_reserved: int = 0
     """The tokens of prompt and answer for which its row has room."""
 
@@ -128,7 +128,7 @@ class Running:
 
     @property
     def num_pending(self) -> int:
-        """Tokens that the model has still to see before it can give the next one."""
+        """The number of tokens that the model must process before it can predict the next one."""
         return len(self.tokens) - self.num_held
 
     @property
@@ -138,7 +138,7 @@ class Running:
 
     @property
     def reusable(self) -> list[int]:
-        """The tokens up to the first whose logits are needed. The cache may supply the others."""
+        """The tokens up to the first whose logits are needed. All but the last may be cached."""
         return self.tokens[: self.num_scored + 1] if self.is_scoring else self.tokens
 
     @property
@@ -148,11 +148,14 @@ class Running:
 
     @property
     def length_wanted(self) -> int:
-        """The tokens of prompt and answer at the end of the next slice."""
+        """The length of prompt and answer at the end of the next slice."""
         return len(self.tokens) + min(self.num_left, self.request.slice_tokens or self.num_left)
 
     def commit(self, tokens: Sequence[int]) -> Finish | None:
-        """Appends up to the end of the answer; says whether it is reached. May drop a tail."""
+        """Appends tokens, and drops any after the end of the answer.
+
+        Returns why the answer has ended, or None if it continues.
+        """
         for token in tokens[: self.num_left]:
             self.tokens.append(token)
             if token in self.request.stop_tokens:

@@ -12,11 +12,12 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 TIE = 1e-5
-"""Scores this close, relative to a token's largest, may swap: about 100 float32 roundings."""
+"""Router scores this close, relative to a token's largest, count as tied. That is about 100 float32
+roundings."""
 
 
 class RouterTies(TorchFunctionMode):
-    """Watches the top-k selections of one pass over one sequence of `num_tokens`."""
+    """Records the positions of near ties in the top-k selections of one pass over one sequence."""
 
     def __init__(self, num_tokens: int) -> None:
         super().__init__()

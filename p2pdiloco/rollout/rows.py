@@ -1,9 +1,9 @@
-"""The working key-value cache: one row of slots per running sequence.
+"""The working KV cache, with one row of slots for each running sequence.
 
-Slot p of a row holds the token at position p, so a row is valid up to its sequence's length and has
-no holes: the slots of a rejected draft lie beyond the length and are overwritten. Rows are dense:
-when a sequence leaves, the last row moves into its place, and a step attends over one span of rows
-without gathering. All rows are as long as the longest needs; the geometry changes when it must.
+Slot p of a row holds the token at position p. A row is valid up to its sequence's length and has no
+holes, since the slots of a rejected draft lie beyond that length and are overwritten. When a
+sequence leaves, the last row moves into its place, so a step attends over one contiguous span of
+rows. All rows have the length that the longest sequence needs, and are resized only when necessary.
 
 Shapes: K key-value heads, D head size, B slots of a stored span, S scalars of a slot.
 """
@@ -13,7 +13,7 @@ from torch import Tensor
 from transformers import PretrainedConfig, PreTrainedModel
 
 LENGTH_STEP = 64
-"""Row lengths are multiples of this, so that sequences of similar length share a geometry."""
+"""Row lengths are multiples of this, so that sequences of similar length cause no resizing."""
 
 
 class Rows:
@@ -21,7 +21,7 @@ class Rows:
 
     def __init__(self, model: PreTrainedModel) -> None:
         self._shapes = list(map(_head_shape, model.config.get_text_config().per_layer_config))
-        """K and D of each layer. In Gemma 4, those of global layers differ from the others'."""
+        """K and D of each layer. In Gemma 4, the global layers differ from the others."""
         self._layer_scalars = [2 * num_heads * head_size for num_heads, head_size in self._shapes]
         parameter = next(model.parameters())
         self.dtype: torch.dtype = parameter.dtype
@@ -40,8 +40,10 @@ class Rows:
         return self.num_rows * self.length
 
     def resize(self, num_rows: int, length: int) -> None:
-        """Takes this geometry; what lies within both the old and the new one stays. If memory runs
-        out on the way to a smaller one, the rows are still valid."""
+        """Resizes the cache, and keeps the slots that exist in both the old and the new shape.
+
+        If memory runs out while shrinking, the rows are still valid.
+        """
         kept_rows, kept_length = min(num_rows, self.num_rows), min(length, self.length)
         self.num_rows, self.length = num_rows, length
         for index, (keys, values) in enumerate(self.layers):
@@ -51,13 +53,13 @@ class Rows:
             )
 
     def move(self, source: int, target: int, length: int) -> None:
-        """Row `target` becomes a copy of the first `length` slots of row `source`."""
+        """Copies the first `length` slots of row `source` to row `target`."""
         for pair in self.layers:
             for tensor in pair:
                 tensor[target, :, :length] = tensor[source, :, :length]
 
     def stored(self, row: int, start: int, end: int) -> Tensor:
-        """A copy of these slots of a row: [B, S]."""
+        """Returns a copy [B, S] of the slots [start, end) of a row."""
         spans_KBD = (tensor[row, :, start:end] for pair in self.layers for tensor in pair)
         return torch.cat([span.transpose(0, 1).flatten(1) for span in spans_KBD], dim=1)
 

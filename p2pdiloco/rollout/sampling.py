@@ -1,20 +1,21 @@
-"""The sampling rule: a token from logits, and whether it is certain.
+"""The sampling rule, which picks a token from logits and says whether rounding could change it.
 
 With canonical logits z, the token at a position is
 
     argmax over kept i of  z_i + T * G_i(seed, trajectory, position)
 
-the Gumbel-max form of sampling from softmax(z / T). G is standard Gumbel noise, a pure function of
-its arguments and of i, so the token depends on nothing but z: neither on the batch nor on drafts.
-T = 0 is greedy. Kept are the tokens with z_i at least the top_k-th largest (ties stay), and of
-those the ones before which less than the share top_p of their mass lies, at temperature T.
+This is the Gumbel-max form of sampling from softmax(z / T). G is standard Gumbel noise, and a pure
+function of its arguments and of i. The token therefore depends only on z, and not on the batch or
+on drafts. T = 0 is greedy. A token is kept if z_i is at least the top_k-th largest logit (ties
+stay), and if the likelier kept tokens have less than the share top_p of the mass at temperature T.
 
-Nobody has z itself: float32 logits differ in the last bits with the shape of the batch. `decide`
-takes logits that are within `margin` of z, each, and says of its answer whether every z that close
-gives the same one. The tie-breaker (verify.py) decides uncertain tokens.
+An engine does not have z itself, because float32 logits vary in the last bits with the shape of the
+batch. `decide` takes logits that are each within `margin` of z, and reports whether every z that
+close gives the same token. The tie-breaker (verify.py) decides the uncertain tokens.
 
-A run with tolerant verification has no z: each worker applies the rule to its own logits, with a
-margin of 0, and `compare` measures how far its tokens fall short. Neither needs float64.
+A run with tolerant verification has no z. Each worker applies the rule to its own logits with a
+margin of 0, and a verifier uses `compare` to measure how far the tokens fall short. Neither needs
+float64.
 
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
@@ -36,11 +37,12 @@ _MIX_1 = -0x40A7B892E31B1A47
 _MIX_2 = -0x6B2FB644ECCEEE15
 """SplitMix64's multipliers (Steele, Lea, Flood 2014), signed."""
 _NOISE_MIN = -3.61
-"""No noise is lower: u is at least 2^-53."""
+"""A lower bound on the noise, since the uniform number u is at least 2^-53."""
 _QUIET_MAX = 5.55
-"""No noise is higher unless the first 8 bits of u are all set."""
+"""An upper bound on "quiet" noise, which is all noise except where the first 8 bits of u are
+set."""
 _LOGITS_AT_ONCE = 1 << 17
-"""So many stay in a CPU's cache between operations."""
+"""Logits per chunk on a CPU. This many stay in its cache between operations."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +65,7 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A token, the log-probability the trainer would give it, and whether it is beyond doubt."""
+    """A sampled token, its log-probability, and whether rounding is sure not to have changed it."""
 
     token: int
     logprob: float
@@ -71,24 +73,24 @@ class Choice:
 
 
 def noise_key(seed: int, trajectory: str, position: int) -> int:
-    """The name of one position's noise, a signed 64-bit integer.
+    """Returns the key of one position's noise, a signed 64-bit integer.
 
-    `position` counts from the first token of the trajectory, prompt included.
+    `position` counts from the first token of the trajectory, including the prompt.
     """
     digest = blake2b(f"{seed}/{position}/{trajectory}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little", signed=True)
 
 
 def gumbel(keys_N: Tensor, vocabulary: int, dtype: torch.dtype = torch.float64) -> Tensor:
-    """Standard Gumbel noise [N, V]: -log(-log u), u from SplitMix64 at counter key + i.
+    """Returns standard Gumbel noise [N, V]: -log(-log u), with u from SplitMix64 at key + i.
 
-    52 bits make u; it is never 0 or 1, so the noise is finite. Float32 gives it to within 1e-5.
+    u has 52 bits and is never 0 or 1, so the noise is finite. In float32 it is accurate to 1e-5.
     """
     return _noise(_mixed(keys_N, vocabulary), dtype)
 
 
 def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
-    """SplitMix64 [N, V] before its last step, which leaves the first 31 bits as they are."""
+    """Returns SplitMix64 [N, V] before its last step, which does not change the first 31 bits."""
     bits_NV = keys_N[:, None] + torch.arange(1, vocabulary + 1, device=keys_N.device).mul_(_GOLDEN)
     bits_NV.bitwise_xor_(_shifted(bits_NV, 30)).mul_(_MIX_1)
     return bits_NV.bitwise_xor_(_shifted(bits_NV, 27)).mul_(_MIX_2)
@@ -104,16 +106,19 @@ def _noise(mixed: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _shifted(bits: Tensor, places: int) -> Tensor:
-    """Logical shift to the right of signed 64-bit integers."""
+    """Shifts signed 64-bit integers to the right, filling in zeros."""
     return (bits >> places).bitwise_and_((1 << (64 - places)) - 1)
 
 
 def decide(
     logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
 ) -> list[Choice]:
-    """The token of each row. `certain` holds if no change of the logits by up to `margin` each can
-    change the token. With margin 0 the token is the rule itself, applied to these logits in their
-    own precision, or at least float32."""
+    """Samples one token for each row of logits.
+
+    A choice is `certain` if no change of up to `margin` in each logit can change the token. With a
+    margin of 0, the rule is applied to these logits in their own precision, but at least in
+    float32.
+    """
     dtype = torch.float64 if margin else torch.promote_types(logits_NV.dtype, torch.float32)
     return [
         choice
@@ -127,10 +132,10 @@ def compare(
 ) -> Iterator[tuple[float, float]]:
     """Yields the gap and the log-probability of each claimed token, computed in float32.
 
-    The gap is how much its logit would have to rise for the token to win: 0 for the rule's own
-    choice, and at most twice the largest error of a logit for that of an honest worker, at any
-    temperature. With top-k or top-p it is a lower bound, since a rival that falls behind the token
-    may be cut off.
+    The gap is how far the token's logit would have to rise for the token to win. It is 0 for the
+    rule's own choice. For an honest worker's token it is at most twice the largest logit error, at
+    any temperature. With top-k or top-p the result is a lower bound, since a competing token that
+    falls behind the claimed one may be cut off.
     """
     is_cut = sampling.top_k is not None or sampling.top_p < 1
     keys_N, tokens_N = torch.tensor([keys, tokens], dtype=torch.int64, device=logits_NV.device)
@@ -182,8 +187,11 @@ def _decide(
 
 
 def _contenders(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
-    """The tokens that can win or nearly win in some row. One with quiet noise and a logit below
-    the floor loses clearly to the largest logit, whatever the noise of that."""
+    """Returns the tokens that can win or nearly win in some row.
+
+    A token with quiet noise and a logit below the floor clearly loses to the largest logit,
+    whatever noise that has.
+    """
     is_out_NV = (logits_NV < floor_N[:, None]).logical_and_((mixed_NV >> 56) != -1)
     return is_out_NV.all(dim=0).logical_not_().nonzero()[:, 0]
 
@@ -205,7 +213,10 @@ class _Cut:
 
     @classmethod
     def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> "_Cut":
-        """Builds the cut. Greedy rows keep everything: the largest logit is in every cut."""
+        """Collects the rows' parameters.
+
+        Greedy rows keep all tokens, since no cut drops the largest logit.
+        """
         vocabulary, device = logits_NV.shape[1], logits_NV.device
         top_k = [
             min(s.top_k, vocabulary) if s.top_k and s.temperature else vocabulary for s in samplings
@@ -247,7 +258,7 @@ class _Cut:
         return in_top_k_N.maximum(torch.where(self.top_p_N < 1, in_nucleus_N, -math.inf))
 
     def surely_keeps(self, chosen_N: Tensor, logits_NV: Tensor, margin: float) -> Tensor:
-        """Whether the token with this logit is kept whatever moves by a margin."""
+        """Returns whether each chosen token is kept, however the logits move within the margin."""
         ahead_NV = logits_NV > chosen_N[:, None] - 2 * margin
         in_top_k_N = ahead_NV.sum(dim=1) <= self.top_k_N
         if self.p_min == 1:
@@ -262,7 +273,7 @@ class _Cut:
         )
 
     def _least_mass(self, logits_NV: Tensor, weights_NV: Tensor, margin: float) -> Tensor:
-        """Returns the least mass, of these weights, that is surely in the top k."""
+        """Returns the least total weight that the top k tokens can have within the margin."""
         if self.k_max == 0:
             return weights_NV.sum(dim=1)
         ranked_NR = logits_NV.topk(self.k_max + 1).values

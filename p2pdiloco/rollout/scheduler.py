@@ -10,7 +10,7 @@ from p2pdiloco.rollout.request import QueueFull, Request, Running
 
 
 class Scheduler:
-    """First come, first served. Running sequence i owns row i of the cache."""
+    """A first-come, first-served scheduler. Running sequence i owns row i of the cache."""
 
     def __init__(self, cache: Cache, *, num_rows_max: int, num_waiting_max: int) -> None:
         self._cache = cache
@@ -27,8 +27,11 @@ class Scheduler:
         self.waiting.append(Running.of(request))
 
     def admit(self) -> list[Running]:
-        """Admits waiting requests in order while memory lasts, and returns them. One whose prompt
-        is being computed waits for that, and a row is kept free for it."""
+        """Admits waiting requests in order while memory lasts, and returns them.
+
+        A request whose prompt another sequence is computing waits for that result, and a row is
+        kept free for it.
+        """
         admitted: list[Running] = []
         deferred: list[Running] = []
         try:
@@ -51,8 +54,11 @@ class Scheduler:
         return admitted
 
     def renew(self) -> list[Running]:
-        """Gives the next slice to each sequence that has used up its own. If others wait or memory
-        is short, the sequence goes to the end of the queue instead. Returns those that do."""
+        """Reserves the next slice for each sequence that has used up its reservation.
+
+        If other requests are waiting or memory is short, the sequence goes to the end of the queue
+        instead. Returns the requeued sequences.
+        """
         has_waiting = bool(self.waiting)
         requeued = []
         for row, running in reversed(list(enumerate(self.running))):
@@ -70,7 +76,7 @@ class Scheduler:
         return requeued
 
     def finish(self, request_id: str) -> Running:
-        """Ends a running request; its prefix stays for reuse, its row is free."""
+        """Ends a running request, caches its prefix, and frees its row."""
         row = self._row(request_id)
         assert row is not None
         ended = self.running[row]
@@ -79,12 +85,12 @@ class Scheduler:
         return ended
 
     def keep(self, row: int) -> None:
-        """Stores what the row holds for reuse."""
+        """Copies the row into the prefix cache, unless earlier weights computed part of it."""
         if not (running := self.running[row]).is_stale:
             self._cache.keep(row, running.tokens[: running.num_held])
 
     def remove(self, request_id: str) -> bool:
-        """Drops a request, waiting or running, and frees its row. False if it is unknown."""
+        """Drops a waiting or running request, and frees its row. Returns False if it is unknown."""
         row = self._row(request_id)
         if row is not None:
             self._release(row)
@@ -106,16 +112,16 @@ class Scheduler:
         self._cache.clear()
 
     def _twin(self, candidate: Running) -> int | None:
-        """The first row whose prompt is all that the candidate has so far."""
+        """Returns the first row whose prompt equals the candidate's reusable tokens, if any."""
         prompt = tuple(candidate.reusable)
         fresh = ((i, running) for i, running in enumerate(self.running) if not running.is_stale)
         rows = (i for i, running in fresh if running.request.prompt == prompt)
         return next(rows, None) if self._cache.reuses else None
 
     def _is_coming(self, candidate: Running, twin: int | None) -> bool:
-        """Whether a running sequence is about to compute more of this prompt than is stored.
+        """Returns whether a running sequence is about to compute an uncached part of this prompt.
 
-        So the first of a group computes the shared prompt and the others copy it.
+        The first trajectory of a group thus computes the shared prompt, and the others copy it.
         """
         tokens = candidate.reusable
         if twin is not None:
@@ -143,7 +149,7 @@ def require_place(
     running: Iterable[Running],
     num_waiting_max: int,
 ) -> None:
-    """Raises `QueueFull`, or `ValueError` for an id that is in use."""
+    """Raises `QueueFull` if the queue is full, or ValueError if the request's id is in use."""
     if any(known.request.id == request.id for known in chain(waiting, running)):
         raise ValueError(f"request {request.id!r} is here already; give each its own id")
     if len(waiting) >= num_waiting_max:

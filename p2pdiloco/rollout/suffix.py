@@ -1,20 +1,22 @@
 """Drafts tokens from earlier text: SuffixDecoding (arXiv 2411.04975).
 
-If the end of a sequence occurred before, what followed then is a good guess at what follows now.
-Each request looks in its own text and in the texts that the swarm has finished. Continuations are
-followed by frequency: with count(w) the occurrences of w, the chance of token t after w is
-count(wt) / count(w), that of a path is the product, and the score of a draft is the sum of its path
-chances: the tokens it may be expected to save. A match of p tokens may be followed for as many
-tokens (`FACTOR` times p) while the path's chance is at least `CHANCE_MIN`. Of all matches the best
-score wins; ties go to the longer match, then to the request's own text.
+If the end of a sequence has occurred before, what followed it then is a good guess at what follows
+now. Each request searches its own text, and the texts that the swarm has finished.
 
-The paper keeps a suffix tree. A suffix automaton (Blumer et al. 1985) counts the same occurrences
-with at most two states per token, none of them for a suffix that always stands in the same longer
-one; all lengths of match that such a state stands for have the same continuations, so only the
-longest is looked at. Automata cannot forget, so the window over the swarm's texts is a few of them,
-of which the oldest is dropped whole, and counts are not added up across them.
+A draft follows the most frequent continuation. With count(w) the number of occurrences of w, the
+chance of token t after w is count(wt) / count(w), and the chance of a path is the product over its
+tokens. A draft's score is the sum of its path chances, which is the expected number of accepted
+tokens. A match of p tokens is continued for at most `FACTOR` times p tokens, and only while the
+path's chance is at least `CHANCE_MIN`. The best score wins. Ties go to the longer match, and then
+to the request's own text.
 
-Drafts never change tokens (verify.py), so texts may come from anybody and from any policy.
+The paper uses a suffix tree. We use a suffix automaton (Blumer et al. 1985), which counts the same
+occurrences with at most two states per token. All matches that one state represents have the same
+continuations, so only the longest is examined. An automaton cannot forget, so the swarm's texts are
+kept in a few *generations* of automata, and the oldest is dropped whole. Counts are not added up
+across generations.
+
+Drafts never change the sampled tokens (verify.py), so texts may come from any node and any policy.
 """
 
 from collections import deque
@@ -26,14 +28,17 @@ FACTOR = 1.0
 CHANCE_MIN = 0.1
 """Both values follow the published implementations."""
 DEPTH = 64
-"""Nested repeats looked at, and tokens of context that a new automaton is shown. It bounds the work
-per token on text like "aaaa"; matches themselves may be longer."""
+"""The most nested repeats that are examined, and the tokens of context that are matched against a
+new automaton.
+
+It bounds the work per token on text like "aaaa". Matches themselves may be longer.
+"""
 NUM_GENERATIONS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """Guessed tokens and, for each, its chance if those before it are right."""
+    """Guessed tokens, each with its chance of being right if all before it are."""
 
     tokens: list[int] = field(default_factory=list)
     chances: list[float] = field(default_factory=list)
@@ -55,7 +60,7 @@ class Drafter(Protocol):
         """Indexes the pending tokens, which `draft` would otherwise do."""
 
     def draft(self, request: str, num_tokens_max: int) -> Draft:
-        """A guess at what follows; empty if there is none."""
+        """Returns a guess at the request's next tokens, which may be empty."""
 
     def stop(self, request: str) -> None:
         """Forgets a request. An unknown one is ignored."""
@@ -71,7 +76,7 @@ class SuffixDrafter:
     """
 
     def __init__(self, window_tokens: int = 1 << 18) -> None:
-        """Remembers at most the last `window_tokens` learned; a token takes about 0.5 kB."""
+        """Creates a drafter that remembers the last `window_tokens`, at about 0.5 kB per token."""
         self._generation_tokens = max(1, window_tokens // NUM_GENERATIONS)
         self._generations: deque[_Automaton] = deque(maxlen=NUM_GENERATIONS)
         self._unread: deque[Sequence[int]] = deque()
@@ -81,7 +86,7 @@ class SuffixDrafter:
 
     @property
     def num_tokens(self) -> int:
-        """Tokens in memory of finished responses."""
+        """The number of remembered tokens of finished responses."""
         return self._num_read + self._num_unread
 
     @property
@@ -144,8 +149,11 @@ class SuffixDrafter:
 
 
 class _Automaton:
-    """The suffix automaton of several texts. State 0 is the empty string; each other state stands
-    for the substrings that end at the same places, of lengths (length[link], length]."""
+    """The suffix automaton of several texts.
+
+    State 0 is the empty string. Each other state represents the substrings that end at the same
+    positions, whose lengths are in (length[link], length].
+    """
 
     def __init__(self) -> None:
         self.next: list[dict[int, int]] = [{}]
@@ -168,7 +176,7 @@ class _Automaton:
             self.count[state] += 1
 
     def suffixes(self, state: int) -> Iterator[int]:
-        """The state and its suffix links up to, but without, the empty string; at most `DEPTH`."""
+        """Yields the state and its suffix links, up to `DEPTH`, without the empty string."""
         for _ in range(DEPTH):
             if state <= 0:
                 return
@@ -191,7 +199,10 @@ class _Automaton:
         return new
 
     def _with_length(self, target: int, source: int, token: int) -> int:
-        """The state of the longest string of `source` and `token`; split off `target` if needed."""
+        """Returns the state whose longest string is that of `source` followed by `token`.
+
+        That is `target`, or else a new state that is split off it.
+        """
         length = self.length[source] + 1
         if self.length[target] == length:
             return target
@@ -240,7 +251,7 @@ class _Cursor:
             length = self.automaton.length[self.automaton.link[state]]
 
     def _settle(self) -> None:
-        """Follows a split of the state, after which the shorter strings are in its link."""
+        """Follows splits of the state, which move its shorter strings to its suffix link."""
         links, lengths = self.automaton.link, self.automaton.length
         while self.state > 0 and self.length <= lengths[links[self.state]]:
             self.state = links[self.state]
@@ -256,7 +267,7 @@ class _Match:
     count: int
 
     def draft(self, num_tokens_max: int) -> Draft:
-        """The most frequent continuation; of equals the smaller token."""
+        """Returns the most frequent continuation. Ties go to the smaller token id."""
         following, counts = self.automaton.next, self.automaton.count
         tokens: list[int] = []
         chances: list[float] = []
@@ -274,7 +285,7 @@ class _Match:
 
 
 class _Text:
-    """One request's text, and where it stands in the swarm's."""
+    """One request's text, and its longest matches in the swarm's finished texts."""
 
     def __init__(self) -> None:
         self._own = _Automaton()
@@ -322,7 +333,10 @@ class _Text:
 
 
 def _best_draft(matches: Iterable[_Match], num_tokens_max: int) -> Draft:
-    """Takes matches longest first. A draft's score cannot exceed its length limit."""
+    """Returns the draft with the best score. `matches` must come longest first.
+
+    A score cannot exceed the draft's length limit, so the search can stop early.
+    """
     best = Draft()
     for match in matches:
         limit = min(num_tokens_max, int(FACTOR * match.length))

@@ -1,10 +1,11 @@
-"""Tools and their calls in a model's own format.
+"""Writes tools into a prompt, and parses their calls, in a model's own format.
 
-Calls are read by the tokenizer's `response_template` if it has one, and else in the syntax in which
-the chat template writes them. Either must read a probe call back exactly.
+Calls are parsed by the tokenizer's `response_template` if it has one, and otherwise by the syntax
+in which the chat template writes them. Either parser must read a probe call back exactly.
 
-A template that ignores tools gets them as text, in the form that Hermes made common: a list in the
-system message, calls in `<tool_call>` tags, and results as a user's message in `<tool_response>`.
+If a template ignores tools, they are written as text in the form that Hermes made common: a list in
+the system message, calls in `<tool_call>` tags, and results as a user's message in
+`<tool_response>` tags.
 """
 
 import json
@@ -36,7 +37,7 @@ from p2pdiloco.rollout.call_syntax import (
 ANSWER_CHARACTERS_MAX = 1 << 17
 """A longer answer, of some 30,000 tokens, is not searched for calls."""
 ID_CHARACTERS = 9
-"""Mistral's templates take no other length."""
+"""The length of a call's id. Mistral's templates accept no other length."""
 
 _INSTRUCTIONS = """You can call these functions:
 <tools>
@@ -68,21 +69,27 @@ _TOOLS: list[JsonValue] = [
 
 
 class Render(Protocol):
+    """A function that renders messages as text."""
+
     def __call__(
         self, messages: Sequence[Message], tools: Sequence[JsonValue], *, opens_turn: bool
     ) -> str:
-        """Applies the chat template; ValueError if that refuses."""
+        """Applies the chat template. Raises ValueError if the template refuses the messages."""
 
 
 class _Reader(Protocol):
+    """A parser that splits an answer into its text and its calls. Calls begin with `mark`."""
+
     mark: str
 
     def read(self, text: str, tools: Sequence[JsonValue]) -> tuple[str, list[Call]]: ...
 
 
 class ToolFormat:
-    """A model's format of tool calls; `ends` matches the end tokens. Raises ValueError with the
-    cause if calls cannot be read."""
+    """A model's format of tool calls. `ends` matches the text of its end tokens.
+
+    Raises ValueError with the cause if the model's calls cannot be parsed.
+    """
 
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, render: Render, ends: re.Pattern[str]
@@ -107,7 +114,7 @@ class ToolFormat:
 
     @property
     def mark(self) -> str:
-        """The text before which an answer holds no call; empty if there is none."""
+        """The text with which the first call begins, or an empty string if calls have no marker."""
         return self._reader.mark
 
     def render(
@@ -126,7 +133,7 @@ class ToolFormat:
         return written, tools
 
     def message(self, answer: str, tools: Sequence[JsonValue]) -> Message:
-        """The assistant's message. The ids of its calls follow from the answer alone."""
+        """Returns the answer as an assistant's message. Call ids depend only on the answer."""
         if len(answer) <= ANSWER_CHARACTERS_MAX:
             content, calls = self._reader.read(answer, tools)
             if calls:
@@ -143,7 +150,7 @@ class ToolFormat:
         return None
 
     def _writer(self, prompt: str) -> Callable[[Sequence[Message]], list[Message]]:
-        """Finds the form in which the template takes calls."""
+        """Returns the function that rewrites calls into the form that the template accepts."""
         if not self._lists_tools:
             return _with_calls_as_text
         exchange = [_ASKED, _calling("", [_PROBE], "")]
@@ -192,7 +199,11 @@ class ToolFormat:
 
 @dataclass(slots=True)
 class _ResponseTemplate:
-    """transformers' parser. A prompt may open a block of thoughts, which `header` has closed."""
+    """A wrapper of transformers' response parser.
+
+    `prompt` may leave a reasoning block open, which `header` has closed. Both are tried as the
+    prefix.
+    """
 
     tokenizer: PreTrainedTokenizerBase
     prompt: str
@@ -237,7 +248,10 @@ def _function_of(call: Message) -> Message:
 
 
 def _with_call_ids(messages: Sequence[Message]) -> list[Message]:
-    """Gives results the id and name of their call, by order where they name none."""
+    """Adds the id and name of its call to each tool result.
+
+    Results without an id are matched to the calls in order.
+    """
     completed: list[Message] = []
     pending: list[Message] = []
     for message in messages:
@@ -292,6 +306,7 @@ def _calls_in_content(message: Message) -> Message:
 def _with_instructions(
     messages: list[Message], tools: Sequence[JsonValue], has_system: bool
 ) -> list[Message]:
+    """Adds the list of tools to the system message, or else to the first message."""
     text = _INSTRUCTIONS.format(tools="\n".join(map(_text, tools)))
     first = messages[0] if messages else {}
     content = _text(first.get("content") or "")

@@ -1,24 +1,27 @@
-"""Makes tokens independent of batching, caching and drafts.
+"""Makes sampled tokens independent of batching, caching and drafts.
 
-The rule of sampling.py is a function of the canonical logits z: those of a plain float64 pass over
-the sequence alone. The engine computes float32 logits in whatever batch there is. As long as these
-are within `margin` of z, a token that `decide` calls certain is that of z, and for one that it does
-not call certain the `TieBreaker` computes z. So the tokens are those of z, in any batch, with any
-drafts, chunks, reused prefixes, on any machine.
+The rule in sampling.py is defined on the canonical logits z, which a plain float64 pass over the
+sequence alone would give. The engine computes float32 logits, in whatever batch it has. As long as
+they are within `margin` of z, a token that `decide` calls certain is also the token of z. For an
+uncertain token, the `TieBreaker` computes z. The tokens are thus the same on any machine, and with
+any batch, drafts, chunks or reused prefixes.
 
-A draft token is kept if it is the token that the rule gives at its place; the first that is not is
-replaced by the one that the rule gives. Speculation cannot change a token, only save passes.
+A draft token is kept if the rule picks it at its position. The first wrong draft token is replaced
+by the rule's choice. Speculation therefore saves passes, but cannot change a token.
 
-An error that all logits share changes nothing, so it is not counted. The logits after a sequence's
-first token are left to the tie-breaker: trained models have huge activations there, and errors
-several times as large as anywhere else.
+An error that all logits share changes nothing, so it is not counted. The token after a sequence's
+first is always left to the tie-breaker, because trained models have huge activations there, and
+errors several times as large as anywhere else.
 
-Limits: the margin is measured, not proven: `SAFETY` times the largest error seen, and each verdict
-of the tie-breaker measures it again (`num_exceeded` counts errors beyond the margin then in use:
-should one occur, an earlier token may have been decided wrongly). Two machines agree on z up to
-about 1e-6, because transformers normalizes in float32, so at that rate per token their verdicts may
-differ. In a mixture of experts a router near a tie moves logits by more than any margin
-(routing.py), so from there on tokens may depend on the batch. Such errors do not widen the margin.
+The guarantee has three limits. First, the margin is measured, not proven. It is `SAFETY` times the
+largest error seen, and each verdict of the tie-breaker measures it again. `num_exceeded` counts the
+errors beyond the margin, after which an earlier token may have been decided wrongly.
+
+Second, two machines agree on z only up to about 1e-6, because transformers normalizes in float32.
+Their verdicts may differ at about that rate per token.
+
+Third, in a mixture of experts, a router near a tie moves logits by more than any margin
+(routing.py). From there on, tokens may depend on the batch. Such errors do not widen the margin.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -38,24 +41,27 @@ from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide, noise_key
 
 SAFETY = 8.0
-"""Margin per largest error seen. Errors of thousands of logits have been looked at by then; among
-those of a whole run one may be some times larger."""
+"""The margin, as a multiple of the largest error seen.
+
+The probe compares thousands of logits, but the largest error of a whole run may be several times
+larger.
+"""
 _PROBE_TOKENS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """One place in a sequence that needs a token."""
+    """A position in a sequence at which a token must be sampled."""
 
     sampling: Sampling
     key: int
-    """`noise_key` of the place."""
+    """The position's `noise_key`."""
     prefix: Callable[[], Sequence[int]]
-    """All tokens before the place."""
+    """Returns all tokens before the position."""
 
     @classmethod
     def after(cls, running: Running, draft: Sequence[int] = ()) -> "Position":
-        """The place that follows a sequence, or a draft at its end."""
+        """Returns the position after a sequence and its `draft`."""
         request = running.request
         key = noise_key(request.sampling.seed, request.trajectory, len(running.tokens) + len(draft))
         return cls(request.sampling, key, lambda: [*running.tokens, *draft])
@@ -69,8 +75,10 @@ class TieBreaker:
         model: PreTrainedModel,
         rounded_logits: Callable[[Sequence[int]], Tensor] | None = None,
     ) -> None:
-        """`rounded_logits` gives those of a sequence alone as the engine computes them, which may
-        be otherwise than by a plain pass: [T, V], or of fewer places at its end.
+        """Measures the initial margin.
+
+        `rounded_logits` returns one sequence's logits as the engine computes them, which may differ
+        from a plain pass. Its result is [T, V], or covers only the last positions.
         """
         self._model = model
         self._rounded_logits = rounded_logits or partial(plain_logits, model)
@@ -94,7 +102,7 @@ class TieBreaker:
         self._learn(_error(exact_NV[first:num_untied], rounded_NV[first:num_untied]))
 
     def verdict(self, position: Position, rounded_V: Tensor) -> Choice:
-        """The choice of the canonical logits. `rounded_V` are those that left it open."""
+        """Returns the choice of the canonical logits. `rounded_V` are the engine's logits."""
         prefix = position.prefix()
         exact_V = canonical_logits(self._model, prefix, num_last=1)[0]
         error = _error(exact_V, rounded_V) if len(prefix) > 1 else 0.0
@@ -123,10 +131,10 @@ def settle(
     choices: Sequence[Choice],
     verdict: Callable[[int], Choice],
 ) -> list[Choice]:
-    """The tokens to commit: those of the draft that the rule confirms, and the next one.
+    """Returns the tokens to commit: the draft tokens that the rule confirms, and the next token.
 
-    `choices` has one more entry than the draft; `choices[i]` holds if all of `draft[:i]` does.
-    `verdict(i)` is the tie-breaker's choice there.
+    `choices` has one more entry than the draft, and `choices[i]` is valid if all of `draft[:i]` is
+    accepted. `verdict(i)` returns the tie-breaker's choice at that position.
     """
     settled: list[Choice] = []
     for index, choice in enumerate(choices):
@@ -137,9 +145,9 @@ def settle(
 
 
 def canonical_logits(model: PreTrainedModel, tokens: Sequence[int], num_last: int = 0) -> Tensor:
-    """Float64 logits of a pass over these tokens alone, [T, V], or those of the last tokens.
+    """Returns the float64 logits [T, V] of one sequence, or only those of its `num_last` tokens.
 
-    Only one layer at a time has float64 weights.
+    To save memory, only one layer at a time has float64 weights.
     """
     with _in_float64(model):
         logits: Tensor = model(**_inputs(model, tokens, num_last)).logits[0]
@@ -149,7 +157,7 @@ def canonical_logits(model: PreTrainedModel, tokens: Sequence[int], num_last: in
 def canonical_logits_at(
     model: PreTrainedModel, tokens: Sequence[int], places: Sequence[int]
 ) -> Tensor:
-    """Float64 logits [N, V] after the tokens at these places, from one pass."""
+    """Returns the float64 logits [N, V] after the tokens at `places`, from one pass."""
     with _in_float64(model):
         return next(logits_in_chunks(model, tokens, places, len(places)))
 
@@ -157,10 +165,10 @@ def canonical_logits_at(
 def logits_in_chunks(
     model: PreTrainedModel, tokens: Sequence[int], places: Sequence[int], chunk_size: int
 ) -> Iterator[Tensor]:
-    """The plain logits after the tokens at these places, [chunk_size, V] at a time.
+    """Yields the plain logits after the tokens at `places`, in chunks [chunk_size, V].
 
-    A hook swaps the head's input, which keeps what the model does to its logits afterwards. For
-    each chunk after the first, a pass over one token stands in for the real one.
+    A hook replaces the input of the output head, so that any later scaling of the logits still
+    applies. Only the first chunk needs the real pass. The others run a dummy pass over one token.
     """
     chunks: list[Tensor] = []
 
@@ -176,13 +184,13 @@ def logits_in_chunks(
 
 
 def plain_logits(model: PreTrainedModel, tokens: Sequence[int]) -> Tensor:
-    """Logits [T, V] of a pass over these tokens alone, in the precision of the weights."""
+    """Returns the logits [T, V] of one sequence, in the precision of the weights."""
     logits: Tensor = model(**_inputs(model, tokens)).logits[0]
     return logits
 
 
 def _error(exact: Tensor, rounded: Tensor) -> float:
-    """The largest error of a logit, after the best shift of each row."""
+    """Returns the largest error of a logit, after the best shift of each row."""
     lowest, highest = (exact - rounded).aminmax(dim=-1)
     return (highest - lowest).max().item() / 2
 
@@ -211,8 +219,11 @@ def _widen(parameters: Sequence[nn.Parameter], undo: ExitStack, *_hook_arguments
 
 
 def _inputs(model: PreTrainedModel, tokens: Sequence[int], num_last: int = 0) -> dict[str, object]:
-    """Asks for the logits of the last tokens, or with 0 of all. It names their places: given only
-    their number, Gemma 4 would cut its masks, which here are no tensors."""
+    """Returns model inputs that ask for the logits of the `num_last` tokens, or of all for 0.
+
+    The positions are listed explicitly. Given only their number, Gemma 4 would slice its masks,
+    which are not tensors here.
+    """
     device = next(model.parameters()).device
     return {
         "input_ids": torch.tensor([list(tokens)], device=device),
