@@ -1,10 +1,11 @@
-"""Derives a step's tasks and seeds from (run, step, owner) alone.
+"""Derives a step's tasks and seeds from nothing but the run, the step and the tasks' owner.
 
-No node can choose easy tasks or favourable noise, and a verifier knows what was assigned. The owner
-is the node whose share the tasks are, or "" for the tasks that a dispatcher places.
+No node can thus choose easy tasks or favourable noise, and a verifier knows what was assigned. Here
+the *owner* is the node to which the tasks are assigned, or `SHARED` for tasks that a dispatcher
+places. It is not the run's owner.
 
-Trajectory i belongs to group i // group_size. A group shares its environment's seed, each
-trajectory has its own noise.
+Trajectory i belongs to group i // group_size. A group shares its environment's seed, but each
+trajectory has its own sampling noise.
 """
 
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ class StepTasks:
     """The tasks of one step for one owner."""
 
     run_id: str
-    """Or what stands for it: a `rules.task_key`, or the name of a held-out set."""
+    """The run's id, or a key in its place: a `rules.task_key`, or the name of a held-out set."""
     step: int
     owner: PeerId
     num_groups: int
@@ -43,7 +44,7 @@ class StepTasks:
         return f"{self.step}/{self.owner}/{trajectory}"
 
     def noise_seed(self) -> int:
-        """The sampling seed, below 2^63."""
+        """Returns the sampling seed, below 2^63."""
         return self._digest("noise")
 
     def _digest(self, what: str) -> int:

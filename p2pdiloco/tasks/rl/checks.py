@@ -4,15 +4,15 @@
 environment, and everything else must match: prompt, replies, limits, end and reward. `resume` does
 the same for a partial episode.
 
-`replay.py` does the rest for a random sample: whether the policy chose these tokens.
+`replay.py` checks the rest for a random sample: whether the policy really chose these tokens.
 
-An episode that passes both is one that this policy could produce for this task: with exact
-verification, the only one. So a peer cannot use another model, another temperature, better-looking
-samples, or invent text or rewards, without being seen when it is sampled.
+An episode that passes both checks is one that this policy could produce for this task. With exact
+verification, it is the only such episode. A peer that uses another model or temperature, picks
+better-looking samples, or invents text or rewards is caught when its episode is sampled.
 
 The checks do not prove that the peer generated the episode rather than copied it, or that it
-withheld none (the dispatcher reassigns those). They say nothing of the tokens of unsampled
-episodes. The verifier needs the weights of the version, and trusts its own.
+withheld no episode (the dispatcher reassigns those). They say nothing about the tokens of unsampled
+episodes. The verifier needs the weights of the same version, and trusts its own copy.
 
 An environment may fail on one machine and not on another, for example by a time limit, and nobody
 is blamed for that. A claimed failure is believed, since it only withholds an episode. Where the
@@ -65,7 +65,8 @@ class Refusal:
     position: int
     """The index of the first affected token."""
     result: str = field(default="", compare=False)
-    """What the environment gave here, if that is the defect: a digest, or why it has failed."""
+    """The local environment's result, if the episode disagrees with it: a digest, or the cause of
+    its failure."""
 
     def __str__(self) -> str:
         return f"{self.reason.value} (token {self.position})"
@@ -83,9 +84,9 @@ class Verdict:
     is_borderline: bool = False
     """Whether a verifier that rounds differently might accept the episode."""
     evidence: float = 0.0
-    """That of the last turn against its worker, from a tolerant replay (tolerance.py)."""
+    """The evidence against the worker of the last turn, from a tolerant replay (tolerance.py)."""
     result: str = field(default="", compare=False)
-    """That of the `Refusal`."""
+    """The `result` of the `Refusal`."""
 
     @classmethod
     def of(cls, refusal: Refusal | None, evidence: float = 0.0) -> "Verdict":
@@ -97,7 +98,10 @@ class Verdict:
         return cls(text, position, is_unchecked, is_borderline, evidence, refusal.result)
 
     def excused(self) -> "Verdict":
-        """Returns the verdict for an environment that may be nondeterministic."""
+        """Returns the verdict without blame if it rests on an environment's result.
+
+        Use this for an environment that may be nondeterministic.
+        """
         return replace(self, is_unchecked=True) if self.result else self
 
     @property
@@ -118,7 +122,7 @@ class RolloutConfig:
     versions: frozenset[int]
     """The policy versions that may have chosen tokens."""
     format: Format | None = None
-    """Without one, the tokenizer codes each text alone."""
+    """The format of prompts and replies. With None, the tokenizer encodes each text by itself."""
     num_logits: int = 0
     """The model's vocabulary, which may be padded beyond the tokenizer's."""
     is_tolerant: bool = False
@@ -131,7 +135,7 @@ class RolloutConfig:
 
 
 def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
-    """Checks everything but the policy's choices, and returns None if it is valid."""
+    """Checks everything but the policy's choices. Returns None if the episode is valid."""
     try:
         played = _played(episode, rules)
     except EnvironmentFailed as error:
@@ -140,7 +144,7 @@ def check_transcript(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
-    """Like `check_transcript`, for a partial episode."""
+    """Checks a partial episode, as `check_transcript` checks a complete one."""
     try:
         resumed = resume(episode, rules)
     except EnvironmentFailed as error:
@@ -149,8 +153,10 @@ def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def placeholder(step: int, trajectory: int) -> Episode:
-    """Returns the failed episode that stands for a lost one. It has one token, since a round merges
-    only learners that have counted some."""
+    """Returns a failed episode that stands in for a lost one.
+
+    It has one generated token, since a round merges only learners that have counted some tokens.
+    """
     answers = (Answer(1, (0.0,), (step,)),)
     return Episode(
         step=step,
@@ -165,7 +171,8 @@ def placeholder(step: int, trajectory: int) -> Episode:
 def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     """Checks a partial episode's transcript, and returns the conversation that continues it.
 
-    Raises `EnvironmentFailed` if this machine cannot tell.
+    Returns a refusal if the transcript is invalid. Raises `EnvironmentFailed` if the environment
+    fails on this machine.
     """
     played = _played(episode, rules)
     if isinstance(played, Refusal):
@@ -225,7 +232,7 @@ def _foreign(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def _has_valid_end(chosen: Sequence[int], request: Request) -> bool:
-    """Whether an answer ends at its first stop token, or at its length limit."""
+    """Returns whether an answer ends at its first stop token, or at its length limit."""
     if not request.stop_tokens.isdisjoint(chosen[:-1]) or len(chosen) > request.num_tokens_max:
         return False
     return chosen[-1] in request.stop_tokens or len(chosen) == request.num_tokens_max
@@ -245,6 +252,7 @@ def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None
 
 
 def _differs(reason: Reason, position: int, ours: Conversation) -> Refusal:
+    """Returns a refusal that carries a digest of the local tokens and reward."""
     result = repr((ours.tokens, ours.episode and ours.episode.reward)).encode()
     return Refusal(reason, position, blake2b(result, digest_size=8).hexdigest())
 

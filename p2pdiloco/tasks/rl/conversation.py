@@ -1,8 +1,8 @@
-"""A trajectory in progress: the turns between policy and environment.
+"""A trajectory in progress, which alternates between the policy and its environment.
 
-Tokens go in and out as tokens: what the policy chose is never decoded and encoded again, so the
-learner sees exactly what was generated. `request` is the next turn for the engine; `answered` takes
-in what it gave, and lets the environment act.
+The policy's tokens are never decoded and encoded again, so the learner sees exactly what was
+generated. `request` returns the engine's request for the next turn. `answered` takes the engine's
+answer, and lets the environment act on it.
 """
 
 from collections.abc import Sequence
@@ -45,7 +45,7 @@ class Policy:
     top_k: int | None = None
     top_p: float = 1.0
     stop_token: int
-    """Ends a turn, and belongs to it."""
+    """The token that ends a turn. It is part of the answer."""
     more_stop_tokens: frozenset[int] = frozenset()
 
     @property
@@ -62,8 +62,10 @@ class Policy:
 
 
 class Conversation:
-    """A trajectory whose `episode` is None until the end. Raises ValueError if the task has no
-    usable prompt."""
+    """One trajectory in progress. `episode` is None until the trajectory has ended.
+
+    Raises ValueError if the task has no usable prompt.
+    """
 
     def __init__(
         self,
@@ -128,7 +130,7 @@ class Conversation:
             self._go_on(completion, outcome)
 
     def failed(self, answer: Sequence[Token]) -> None:
-        """Like `answered`, where the environment is known to fail on this answer."""
+        """Appends an answer on which the environment is reported to fail, and ends the episode."""
         self._append(answer)
         self._end(Failed("its worker says so"), is_cut=False)
 

@@ -14,12 +14,12 @@ from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 
 
 class OtherHistory(PeerError):
-    """A turn continues another history than the dispatcher's."""
+    """A worker's turn continues a different history from the one that the dispatcher has."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grown:
-    """An episode with one turn more, as a worker gave it; `data` is its packed form."""
+    """An episode that a worker has extended by one turn. `data` is its packed form."""
 
     episode: Episode
     data: bytes
@@ -44,7 +44,11 @@ class Grown:
 
 @dataclass(slots=True)
 class _TrajectoryProgress:
-    """`givers` has the sender of each turn in `data`, or None for a turn that was taken over."""
+    """One trajectory's turns so far.
+
+    `givers` has the sender of each turn in `data`, or None for a turn that was taken over from a
+    previous dispatcher.
+    """
 
     data: bytes = b""
     num_tokens: int = 0
@@ -87,8 +91,12 @@ class EpisodeBuffer:
         self._put(self._progress[grown.episode.trajectory], grown, [None] * grown.num_turns, holder)
 
     def revoke(self, giver: PeerId | None) -> Iterator[tuple[TurnId, int]]:
-        """Drops this sender's turns (None: the `found` ones) and all after them. Yields the next
-        turn and the remaining length of each affected trajectory."""
+        """Drops a sender's turns, and all turns after them.
+
+        None selects the turns that were `found`.
+
+        Yields the next turn and the remaining length of each affected trajectory.
+        """
         for trajectory, progress in enumerate(self._progress):
             if giver not in progress.givers:
                 continue

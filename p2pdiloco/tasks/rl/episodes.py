@@ -18,19 +18,22 @@ from p2pdiloco.spec.section import added
 from p2pdiloco.tasks.rl.environments import REWARD_MAX, SCORES_MAX
 
 EPISODE_TOKENS_MAX = 1 << 17
-"""More than any model that volunteers run reads; bounds what a peer can make us allocate."""
+"""The longest episode. It exceeds the context of any model that volunteers run, and bounds what a
+peer can make us allocate."""
 ANSWERS_MAX = 1024
+"""The most turns in an episode."""
 EPISODE_BYTES_MAX = 16 * EPISODE_TOKENS_MAX
-"""Four bytes per token, at most eight per generated one, and the rest."""
+"""The largest packed episode: 4 bytes per token, 8 more per generated token, and room for the other
+fields."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One turn of the policy: the tokens of the episode from `start` on that it chose."""
+    """One turn of the policy. Its tokens are those of the episode from `start` to `end`."""
 
     start: int
     logprobs: tuple[float, ...]
-    """In the trainer's convention, when they were chosen."""
+    """The log-probability of each token when it was sampled (rollout/sampling.py)."""
     versions: tuple[int, ...]
     """The policy version of each token."""
 
@@ -49,11 +52,12 @@ class Episode:
     answers: tuple[Answer, ...]
     reward: float
     is_cut: bool = False
-    """Whether it came to a limit before the environment ended it."""
+    """Whether a limit ended the trajectory before the environment did."""
     has_failed: bool = False
     """Whether the environment gave no result. The reward is then 0, and counts nowhere."""
     scores: tuple[float | None, ...] = ()
-    """What each reward function gave, from protocol 8 on. They are only shown, and not verified."""
+    """The score from each reward function, from protocol 8 on. Scores are shown, but not
+    verified."""
 
     @property
     def num_generated(self) -> int:
@@ -65,7 +69,7 @@ class Episode:
         return min(version for answer in self.answers for version in answer.versions)
 
     def chosen(self) -> Iterator[tuple[int, float, int]]:
-        """(position, log-probability, version) of each generated token."""
+        """Yields the position, log-probability and policy version of each generated token."""
         for answer in self.answers:
             positions = range(answer.start, answer.end)
             yield from zip(positions, answer.logprobs, answer.versions, strict=True)
@@ -76,6 +80,8 @@ _Reward = Annotated[float, Field(ge=-REWARD_MAX, le=REWARD_MAX)]
 
 
 class _Wire(BaseModel):
+    """An episode on the wire. `starts` and `ends` delimit its answers within the tokens."""
+
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
     step: _Number
@@ -110,9 +116,11 @@ def pack(episode: Episode) -> bytes:
 
 
 def unpack(data: bytes | memoryview) -> Episode:
-    """Parses an episode. Raises PeerError for anything that is not exactly one well-formed episode:
-    answers in order, apart from each other, after a prompt and within the tokens, each with finite
-    log-probabilities."""
+    """Parses an episode. Raises PeerError unless the data is exactly one well-formed episode.
+
+    Its answers must follow a prompt, be in order, not overlap, lie within the tokens, and have
+    finite log-probabilities.
+    """
     if len(data) > EPISODE_BYTES_MAX:
         raise PeerError(f"an episode of {len(data)} bytes; at most {EPISODE_BYTES_MAX} are read")
     try:

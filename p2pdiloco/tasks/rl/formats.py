@@ -1,6 +1,6 @@
-"""Formats: environment text to tokens, and policy tokens to a completion.
+"""Formats, which turn an environment's text into tokens, and the policy's tokens into text.
 
-Methods raise ValueError, with the cause, for words that the format cannot express.
+Their methods raise ValueError, with the cause, for text or messages that the format cannot express.
 """
 
 from collections.abc import Sequence
@@ -13,21 +13,23 @@ from p2pdiloco.tasks.rl.environments import Completion, Dialogue, Observed, Repl
 
 
 class Format(Protocol):
+    """The conversion between an environment's text or messages and a model's tokens."""
+
     def opening(self, dialogue: Dialogue) -> list[int]:
-        """The tokens before the first answer."""
+        """Returns the tokens before the first answer."""
 
     def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
-        """The answer as text, and as the assistant's message."""
+        """Returns the answer as text, and as the assistant's message."""
 
     def reply(
         self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
     ) -> list[int]:
-        """The tokens between this answer and the next."""
+        """Returns the tokens between this answer and the next."""
 
 
 @dataclass(frozen=True, slots=True)
 class BareFormat:
-    """Each text is coded alone and without special tokens, which is exact for bytes."""
+    """A format that encodes each text by itself, without special tokens. It is exact for bytes."""
 
     tokenizer: Tokenizer
 

@@ -10,8 +10,11 @@ from p2pdiloco.tasks.rl.episodes import Episode
 
 
 def play_step(engine: Backend, rules: RolloutConfig) -> list[Episode]:
-    """All episodes of a step, by trajectory, but none for a task without a usable prompt. `engine`
-    must have room for as many requests."""
+    """Returns all episodes of a step, ordered by trajectory.
+
+    Tasks without a usable prompt are left out. The engine's queue must have room for one request
+    per trajectory.
+    """
     open_ones = []
     for trajectory in range(rules.tasks.num_trajectories):
         with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""The policy's log-probabilities of its generated tokens, in bounded memory.
+"""Computes the policy's log-probabilities of its generated tokens, in bounded memory.
 
 Episodes of a group share their prompt, and often more. A batch is therefore laid out as a prefix
 tree where that saves work: one row in which each token attends to its ancestors. The head, the
@@ -22,15 +22,19 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from p2pdiloco.learn.prefix_tree import Nodes, attention_mask, merge, nodes_max
 
 HEAD_POSITIONS = 256
-"""Logits of so many positions take 150 MB at the largest vocabularies in use."""
+"""Positions per call of the output head. Their logits take 150 MB at the largest vocabularies in
+use."""
 TREE_NODES_MAX = 2048
-"""A tree needs a square mask, and attention to all of it."""
+"""The largest prefix tree. A tree needs a square mask, so its cost grows quadratically."""
 TREE_SHARE_MAX = 0.75
-"""A tree with more of the rows' tokens saves too little for that."""
+"""A tree is used only if it has at most this share of the batch's tokens. A larger one saves too
+little."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Inputs:
+    """The model's inputs for a batch, laid out as rows or as a prefix tree."""
+
     inputs: Mapping[str, object]
     place_BT: Tensor
     """For each token of each episode, its flat position among the inputs."""
@@ -45,9 +49,10 @@ def generated_logprobs(
     shares_prefixes: bool = False,
     checkpoints: bool = False,
 ) -> Tensor:
-    """[B, T] in the engine's convention (rollout/sampling.py), and 0 where `mask_BT` is.
+    """Returns the log-probabilities [B, T] of the generated tokens, and 0 where `mask_BT` is 0.
 
-    `shares_prefixes` needs a model that has no `objection_to_trees`.
+    They follow the engine's convention (rollout/sampling.py). `shares_prefixes` needs a model that
+    has no `objection_to_trees`.
     """
     layout = _layout(model, tokens_BT, mask_BT, shares_prefixes)
     is_generated_BT = mask_BT > 0
@@ -97,8 +102,11 @@ def _as_inputs(model: Any, tree: Nodes, tokens_BT: Tensor) -> _Inputs:
 def _logits(
     model: Any, inputs: Mapping[str, object], head_input: Callable[[Tensor], Tensor]
 ) -> Tensor:
-    """Logits [N, V] of `head_input(hidden states)`. A hook swaps them in, which keeps whatever the
-    architecture does to its logits afterwards (scale, soft cap)."""
+    """Returns the logits [N, V] of `head_input(hidden states)`.
+
+    A hook replaces the input of the output head, so that any later scaling or soft cap still
+    applies.
+    """
     head = model.get_output_embeddings()
     with head.register_forward_pre_hook(lambda _head, given: head_input(given[0])[None]):
         logits: Tensor = model(**inputs, use_cache=False).logits[0]
@@ -125,8 +133,10 @@ def _chosen(logits_NV: Tensor, rows: Tensor, tokens: Tensor, temperature: float)
 def _in_chunks(
     model: torch.nn.Module, hidden_NE: Tensor, rows: Tensor, tokens: Tensor, temperature: float
 ) -> Tensor:
-    """Computes the log-probabilities in chunks, whose logits the backward pass computes again. One
-    token stands in for the inputs."""
+    """Computes the log-probabilities in chunks, whose logits the backward pass computes again.
+
+    Each chunk runs the model on one dummy token, and replaces the head's input.
+    """
     stand_in = {"input_ids": tokens.new_zeros(1, 1)}
 
     def of_chunk(chunk_NE: Tensor, its_rows: Tensor, its_tokens: Tensor) -> Tensor:

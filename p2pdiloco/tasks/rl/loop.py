@@ -29,7 +29,10 @@ from p2pdiloco.tasks.rl.shares import Part, Shares
 from p2pdiloco.tasks.rl.step import Gradient, accumulate
 
 RATE_FACTOR_MAX = 4.0
-"""That of 16 equal shares. A learner's later steps start from where its first has taken it."""
+"""The cap on the learning rate's factor sqrt(M), which 16 equal shares reach.
+
+A learner's later steps start from where its first step has taken it.
+"""
 
 
 def shares_of(spec: RunSpec) -> Shares:
@@ -74,8 +77,11 @@ class RlLoop(FittedLoop):
         self._num_tokens_max = min(limits.turns_max * limits.answer_tokens_max, limits.tokens_max)
 
     def step(self) -> StepResult:
-        """Trains on the next part. A part without advantages counts but changes nothing. One with a
-        non-finite gradient counts without its tokens, since no other part can replace it."""
+        """Trains on the next part of a share.
+
+        A part without advantages counts as a step, but changes nothing. A part with a non-finite
+        gradient counts as a step without tokens, since no other part can replace it.
+        """
         part = self.shares.take()
         if self._loss_rules.kl_weight and not self.steps[0]:
             self._update_reference()

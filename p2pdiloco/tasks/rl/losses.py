@@ -23,7 +23,7 @@ and in the advantage: R - mean of the group, divided by the group's standard dev
 dr_grpo. GRPO was published with a kl_weight of 0.04, without saying the clip, for which we take
 PPO's; the other two without the second term. `loop.py` defines the reference.
 
-Shapes: B trajectories, T tokens, V vocabulary. Position t of a [B, T] tensor speaks of token t.
+Shapes: B trajectories, T tokens, V vocabulary. Position t of a [B, T] tensor belongs to token t.
 """
 
 import math
@@ -38,16 +38,18 @@ from torch import Tensor
 Variant: TypeAlias = Literal["grpo", "dapo", "dr_grpo"]
 
 _STD_LEAST = 1e-6
-"""A group whose rewards differ by no more has no advantages."""
+"""A group whose rewards have a smaller standard deviation has no advantages."""
 _LOG_RATIO_MAX = 20.0
-"""Keeps r finite: where it is this large it is clipped anyway, and infinity has no gradient. Keeps
-q finite, too: it pulls no harder than this."""
+"""The cap on log r and log q, which keeps both ratios finite, since infinity has no gradient.
+
+An r this large is clipped anyway.
+"""
 _CLIP_HIGH: dict[Variant, float] = {"grpo": 0.2, "dapo": 0.28, "dr_grpo": 0.2}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossRules:
-    """The numbers of the objective; `ratio_max` is INTELLECT-2's."""
+    """The hyperparameters of the objective. `ratio_max` is INTELLECT-2's delta."""
 
     variant: Variant = "dapo"
     clip_low: float = 0.2
@@ -81,8 +83,11 @@ def advantages(rewards: Sequence[float], variant: Variant) -> list[float]:
 
 
 def token_logprobs(logits_BTV: Tensor, tokens_BT: Tensor, temperature: float) -> Tensor:
-    """[B, T] in the engine's convention (rollout/sampling.py); 0 for the first token, which nothing
-    predicts. `logits_BTV` are the model's for the same tokens."""
+    """Returns each token's log-probability [B, T], in the convention of rollout/sampling.py.
+
+    `logits_BTV` are the model's output for the same tokens. Nothing predicts the first token, so
+    its entry is 0.
+    """
     scaled_BTV = logits_BTV[:, :-1].float() / (temperature or 1.0)
     chosen_BT = scaled_BTV.gather(2, tokens_BT[:, 1:, None])[:, :, 0]
     logprobs_BT = chosen_BT - scaled_BTV.logsumexp(dim=2)
@@ -98,9 +103,12 @@ def policy_loss(
     rules: LossRules,
     reference_BT: Tensor | None = None,
 ) -> Tensor:
-    """This part's share of the batch's loss. `mask_BT` is 1 where the policy chose the token, 0 on
-    prompts, what environments and tools wrote, and padding. `reference_BT` are log-probabilities
-    too; without them there is no second term."""
+    """Returns these trajectories' share of the whole batch's loss.
+
+    `mask_BT` is 1 where the policy chose the token, and 0 for prompts, padding, and the text of
+    environments and tools. `reference_BT` are the reference policy's log-probabilities. Without
+    them, there is no KL term.
+    """
     log_ratio_BT = (logprobs_BT - behaviour_BT).where(mask_BT > 0, 0.0)
     ratio_BT = log_ratio_BT.clamp(max=_LOG_RATIO_MAX).exp()
     advantages_B1 = advantages_B[:, None]
@@ -125,8 +133,11 @@ def policy_loss(
 
 
 def drift(logprobs_BT: Tensor, behaviour_BT: Tensor, mask_BT: Tensor) -> float:
-    """Mean of r - 1 - log r over the generated tokens, an estimate of KL(behaviour, policy) that is
-    never negative. It shows how far off policy a batch is."""
+    """Returns the mean of r - 1 - log r over the generated tokens.
+
+    This estimate of KL(behaviour, policy) is never negative, and shows how far off policy a batch
+    is.
+    """
     log_ratio_BT = (logprobs_BT - behaviour_BT).detach().where(mask_BT > 0, 0.0)
     terms_BT = (log_ratio_BT.exp() - 1 - log_ratio_BT) * mask_BT
     mean = terms_BT.sum().item() / max(1.0, mask_BT.sum().item())

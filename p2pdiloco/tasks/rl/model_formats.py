@@ -17,7 +17,7 @@ from p2pdiloco.tasks.rl.formats import Format, as_message, text_of, words_of
 
 @dataclass(frozen=True, slots=True)
 class TextFormat:
-    """One running text, for a model that is not tuned for chats."""
+    """A format that joins all turns into one plain text, for a model not tuned for chats."""
 
     prompter: Prompter
     hidden: frozenset[int] = frozenset()
@@ -37,11 +37,12 @@ class TextFormat:
 
 @dataclass(frozen=True, slots=True)
 class ChatFormat:
-    """The model's chat template. Plain text from the environment is a user's message."""
+    """A format that applies the chat template. The environment's plain text is a user's message."""
 
     prompter: Prompter
     hidden: frozenset[int] = frozenset()
-    """As in `TextFormat`, unless there are tools, whose calls may be marked by them."""
+    """The special tokens that an answer's text leaves out. With tools they stay, since they may
+    mark calls."""
 
     def opening(self, dialogue: Dialogue) -> list[int]:
         return self.prompter.chat_prompt(_messages_of(dialogue.prompt), dialogue.tools)
@@ -77,8 +78,10 @@ def open_format(
     hides_special: bool = False,
     knows_defaults: bool = True,
 ) -> tuple[Format, frozenset[int]]:
-    """Returns the format, and the tokens that end an answer. Raises UserError if the model cannot
-    have the format."""
+    """Returns the run's format, and the tokens that end an answer.
+
+    Raises UserError if the model does not support the format.
+    """
     prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens, knows_defaults=knows_defaults)
     name = format_name(rl, prompter.tokenizer)
     if name == "line":

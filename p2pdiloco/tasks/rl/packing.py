@@ -1,8 +1,8 @@
 """Selects the episodes to train on, and packs them into tensors.
 
 An episode is too old if one of its tokens was chosen by a policy more than `lag_max` versions
-behind; that allowance is for stragglers, whose tokens the importance ratio corrects (losses.py). A
-group whose rewards are all alike has no advantage and is left out (DAPO does the same).
+behind. That allowance is for stragglers, whose tokens the importance ratio corrects (losses.py). A
+group whose rewards are all equal has no advantages, and is left out, as in DAPO.
 
 Shapes: B episodes, T tokens of the longest of them.
 """
@@ -45,11 +45,12 @@ class Batch:
     """The tensors of one forward pass. Rows are padded at the end with token 0."""
 
     tokens_BT: Tensor
-    """int64"""
+    """The tokens, as int64."""
     behaviour_BT: Tensor
-    """float32, log-probabilities; 0 where nothing was generated."""
+    """The log-probabilities at sampling, as float32. They are 0 for tokens that were not
+    generated."""
     mask_BT: Tensor
-    """float32, 1 where the policy chose the token."""
+    """A float32 mask that is 1 where the policy chose the token."""
     advantages_B: Tensor
 
 
@@ -79,7 +80,7 @@ def totals_of(chosen: Sequence[Weighted], num_tokens_max: int) -> Totals:
 
 
 def batches_by_prompt(chosen: Sequence[Weighted], num_tokens_max: int) -> Iterator[Batch]:
-    """Like `batches`, but each has one prompt, which is then computed once (logprobs.py)."""
+    """Like `batches`, but all episodes of a batch share a prompt, which is then computed once."""
     by_prompt: defaultdict[tuple[int, ...], list[Weighted]] = defaultdict(list)
     for weighted in chosen:
         by_prompt[weighted.episode.tokens[: weighted.episode.answers[0].start]].append(weighted)

@@ -1,4 +1,4 @@
-"""Plays single turns on an engine: a history in, one turn more out.
+"""Plays single turns on an engine: each extends a trajectory's history by one answer.
 
 Only the engine's prefix cache outlasts a turn, so any worker can continue any trajectory. A history
 is a packed partial episode (`Conversation.so_far`), empty before the first turn. It comes from a
@@ -18,6 +18,8 @@ from p2pdiloco.tasks.rl.episodes import unpack
 
 @dataclass(slots=True)
 class _Playing:
+    """A turn that the engine is generating."""
+
     number: int
     conversation: Conversation
     answer: list[Token] = field(default_factory=list)
@@ -25,7 +27,7 @@ class _Playing:
 
 @dataclass(frozen=True, slots=True)
 class Turned:
-    """A turn is generated, and the environment has acted on it."""
+    """A turn that has been generated, and on which the environment has acted."""
 
     number: int
     conversation: Conversation

@@ -6,10 +6,13 @@ own logits. `checks.py` states what both checks prove together.
 A tolerant replay measures how far each token falls short, and `tolerance.py` judges that. The
 verifier may have any precision.
 
-In an exact replay each token and log-probability must match. A near tie in float32 is decided in
-float64, as in the engine (verify.py); one in float64 passes, as do all beyond the first few. In a
-mixture of experts, honest machines may choose other experts near a tie (rollout/routing.py). A
-token at such a place passes, and those after it are checked with a wide margin.
+In an exact replay, each token and log-probability must match. A near tie in float32 is decided in
+float64, as in the engine (verify.py). A token passes if it is a near tie even in float64, or if
+`VERDICTS_MAX` near ties come before it.
+
+In a mixture of experts, honest machines may choose different experts near a tie
+(rollout/routing.py). A token at such a position passes, and later tokens are checked with a wide
+margin.
 """
 
 import random
@@ -37,7 +40,8 @@ AGREEMENT = 1e-5
 PLACES_AT_ONCE = 256
 """Positions checked together; each takes several vocabulary-sized rows."""
 VERDICTS_MAX = 8
-"""The near ties per episode and policy that are decided, all by one float64 pass."""
+"""The most near ties that are decided per episode and policy. One float64 pass decides all of
+them."""
 REROUTED_MARGIN = 0.1
 """The assumed bound on how far other experts at an earlier token move a logit."""
 
@@ -51,9 +55,11 @@ def replay(
     models: Mapping[int, PreTrainedModel],
     margin: float,
 ) -> Refusal | None:
-    """Returns a refusal, or None if all tokens of these versions are what the policy chooses.
-    Tokens of other versions are not looked at. `margin` is what float32 logits may be wrong by
-    in an exact run (`TieBreaker.margin`)."""
+    """Checks that the policies in `models`, keyed by version, chose the episode's tokens.
+
+    Returns a refusal, or None if they did. Tokens of other versions are not checked. In an exact
+    run, `margin` bounds the error of a float32 logit (`TieBreaker.margin`).
+    """
     for version, model in models.items():
         chosen = [(p, logprob) for p, logprob, of in episode.chosen() if of == version]
         if rules.is_tolerant:
@@ -68,8 +74,11 @@ def replay(
 def weigh(
     episode: Episode, rules: RolloutConfig, version: int, model: PreTrainedModel, logits: Logits
 ) -> tuple[Refusal | None, float]:
-    """Replays the tokens of this version with a tolerance. Returns the refusal of a turn that
-    exceeds it, and the evidence of the last turn. `model` gives only the architecture."""
+    """Replays the tokens of one policy version, with a tolerance for rounding.
+
+    Returns the refusal of any turn that exceeds the tolerance, and the evidence from the last turn.
+    `model` is used only for its architecture.
+    """
     claims = {p: logprob for p, logprob, of in episode.chosen() if of == version}
     factor = tolerance.EXPERTS_FACTOR if expert_modules(model) else 1.0
     shortfalls = {
@@ -116,6 +125,7 @@ def _replay(
     chosen: Sequence[tuple[int, float]],
     margin: float,
 ) -> Refusal | None:
+    """Replays the `chosen` (position, log-probability) pairs exactly. Returns the first defect."""
     sampling = rules.policy.sampling(rules.tasks)
     name = rules.tasks.noise_name(episode.trajectory)
     tokens = episode.tokens[: chosen[-1][0]]

@@ -1,6 +1,6 @@
-"""Derives the rules of an RL step from the spec.
+"""Derives the rules of an RL step from the run spec.
 
-All nodes derive the same, so none are sent.
+All nodes derive the same rules, so the rules are never sent.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,10 @@ def rl_of(spec: RunSpec) -> RlSpec:
 
 
 def task_of(spec: RunSpec) -> Task:
-    """Returns the run's environments; UserError if the package or generator is unavailable."""
+    """Returns the task that `rl.environment` names.
+
+    Raises UserError if its package or generator is unavailable.
+    """
     assert not rl_of(spec).code, "only the daemon's `open_rl_task` runs code"
     return _task(rl_of(spec))
 
@@ -60,8 +63,10 @@ def task_key(spec: RunSpec, run_id: str) -> str:
 
 
 def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> RolloutConfig:
-    """Returns the rules of a step, whose tokens are all sampled from model version `step`. Without
-    a `task` it is that of rl.environment."""
+    """Returns the rules of a step, whose tokens are all sampled from model version `step`.
+
+    `task` defaults to the one that `rl.environment` names.
+    """
     rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
     text_format, stops = _format(spec.data, rl, end_tokens, spec.features)
     return RolloutConfig(

@@ -1,10 +1,8 @@
-"""A learner's queue of shares: its portions of each step's episodes.
+"""A learner's queue of shares. A share is the learner's portion of one step's episodes.
 
-A share is split into H parts.
-
-A share of step s waits for model version s, and is dropped after version s + `lag_max`. Every share
-yields H inner steps, even if it is empty or all its rewards are equal. Otherwise a swarm without a
-learning signal would never reach its next merge.
+A share of step s waits for model version s, and is dropped after version s + `lag_max`. Each share
+is split into H parts, one for each inner step, even if it is empty or all its rewards are equal. A
+swarm without a learning signal would otherwise never reach its next merge.
 """
 
 from collections import deque
@@ -42,7 +40,7 @@ class ShareResult:
     """Episodes whose environment gave no result."""
     num_cut: int = 0
     num_tokens: int = 0
-    """Generated tokens. This and what follows leave out the failed episodes."""
+    """Generated tokens. This field and the following ones leave out the failed episodes."""
     num_groups: int = 0
     num_groups_alike: int = 0
     """Groups whose rewards are all equal."""
@@ -69,10 +67,12 @@ class Part:
 
 @dataclass(slots=True, eq=False)
 class _Share:
+    """A queued share, and the progress of training on it."""
+
     step: int
     episodes: Sequence[Episode]
     parts: deque[Part] | None = None
-    """None before its first step."""
+    """The remaining parts, or None before the share's first step."""
     gradients: list[Gradient] = field(default_factory=list)
     num_learnt_from: int = 0
     num_stepped: int = 0
@@ -106,8 +106,11 @@ class _Share:
 
 
 class Shares:
-    """A first-in, first-out queue. `inner_steps` is H. A part has some of every group, or with
-    `keeps_groups` as few groups as possible."""
+    """A first-in, first-out queue of shares. `inner_steps` is H.
+
+    Each part has some episodes of every group. With `keeps_groups`, it spans as few groups as
+    possible instead.
+    """
 
     def __init__(
         self,

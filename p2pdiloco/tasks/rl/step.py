@@ -34,8 +34,11 @@ def accumulate(
     checkpoints: bool = False,
     precision: MixedPrecision | None = None,
 ) -> Gradient:
-    """Adds the gradient of the loss of all parts to the parameters' `grad`. `temperature` is the
-    one at which the tokens were drawn; the policy is held to the `reference`, if there is one."""
+    """Adds the gradient of the loss of all `parts` to the parameters' `grad`.
+
+    `temperature` is the one at which the tokens were sampled. With a `reference` policy, the loss
+    includes the KL penalty.
+    """
     device = next(model.parameters()).device
     precision = precision or MixedPrecision("float32", device)
     loss = off_policy = 0.0

@@ -9,7 +9,10 @@ from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 
 
 class RlTask(Task):
-    """Nothing is held out: every step has new tasks, and their reward is the evaluation."""
+    """The RL task.
+
+    It holds no data out. Every step has new tasks, and their reward is the evaluation.
+    """
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> RlLoop:
         return RlLoop(model, shares_of(self.spec), self.spec, fragments_of(self.spec), device, fit)

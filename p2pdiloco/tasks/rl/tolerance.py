@@ -1,4 +1,4 @@
-"""Tells rounding from cheating, by how far claimed tokens fall short.
+"""Tells rounding errors from cheating, by how far a worker's tokens fall short of winning.
 
 A token's shortfall is its gap (rollout/sampling.py), plus the error of its claimed log-probability
 beyond `LOGPROB_SLACK`. All figures are in logits, where rounding is the same at any temperature.
@@ -18,14 +18,18 @@ each worker (dispatch/reputation.py), because one short turn shows little.
 from collections.abc import Iterable
 
 ALLOWANCE = 0.01
-"""Ten times the mean gap of bf16, and a third of that of a temperature that is off by a fifth."""
+"""The shortfall that each token gets for free. It is ten times the mean gap with bf16, and a third
+of the mean gap at a temperature that is off by a fifth."""
 COUNTED_MAX = 1.0
-"""Rounding has rare outliers, and one of them must not suffice."""
+"""The cap on one token's evidence, so that a rare rounding outlier cannot convict a worker."""
 EVIDENCE_MAX = 1.5
+"""The limit of the sum S. One token alone cannot exceed it (`COUNTED_MAX`)."""
 SHORTFALL_MAX = 3.0
-"""One token beyond this suffices. It is three times the largest gap seen with bf16."""
+"""One token with a larger shortfall fails its turn. This is three times the largest gap seen with
+bf16."""
 LOGPROB_SLACK = 0.5
-"""Bf16 stays within this for all but one token in some thousands."""
+"""The allowed error of a log-probability. With bf16, only one token in several thousand exceeds
+it."""
 BEYOND_DOUBT = 2.0
 """A turn that exceeds the limits by this factor fails at every verifier, however it rounds."""
 EXPERTS_FACTOR = 4.0

@@ -1,5 +1,6 @@
-"""The dispatcher's decisions: workers for turns, and learners for groups.
+"""The dispatcher's decisions: which worker generates a turn, and which learner gets a group.
 
-`turns.py` has the events and actions. `placement.py` chooses the worker for each turn, from its
-model of the `replicas.py`. `share_assignment.py` then divides the finished groups among learners.
+`turns.py` defines the events and actions. `placement.py` chooses the worker for each turn, using
+the model of each worker in `replicas.py`. `share_assignment.py` then divides the finished groups
+among the learners.
 """

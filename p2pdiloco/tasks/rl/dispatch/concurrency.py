@@ -1,8 +1,9 @@
 """Limits a replica's concurrent trajectories by AIMD.
 
-A trajectory that waits for its environment needs its KV cache again soon. Too many of them evict
-each other's, and the replica does little but prefill. The window counts a trajectory from one
-placement to the next, environment included, and follows CONCUR (arXiv 2601.22705):
+A trajectory that waits for its environment will soon need its KV cache again. Too many such
+trajectories evict each other's caches, and the replica then does little but prefill. The window W
+limits their number, and counts a trajectory also while its environment acts. It follows CONCUR
+(arXiv 2601.22705):
 
     W + INCREASE    while the cache is used below USE_LOW
     W * DECREASE    if it is used above USE_HIGH and the hit rate is below HIT_LOW
@@ -27,15 +28,18 @@ CYCLE = 8
 
 @dataclass(slots=True)
 class ConcurrencyLimit:
-    """The window, whose `size` is at least one."""
+    """A replica's window. `size` is the number of trajectories that may be active, at least 1."""
 
     size: float
     _hits: float = 0.0
     _turns: int = 0
 
     def observe(self, hit: float, use: float) -> None:
-        """Records a finished turn: `hit` is the reused share of what could have been reused, `use`
-        the share of the cache that the window's trajectories need."""
+        """Records a finished turn, and adjusts the window after every `CYCLE` turns.
+
+        `hit` is the share of the reusable tokens that were reused. `use` is the share of the cache
+        that the window's trajectories need.
+        """
         self._hits += hit
         self._turns += 1
         if self._turns < CYCLE:
@@ -48,5 +52,5 @@ class ConcurrencyLimit:
             self.size = max(1.0, self.size * DECREASE)
 
     def bound(self, num_wanted: int) -> None:
-        """WAR's clamp: a window that nobody fills does not grow."""
+        """Caps the window at the demand, as WAR does, so that an unfilled window cannot grow."""
         self.size = max(1.0, min(self.size, num_wanted))

@@ -1,12 +1,13 @@
 """Tells a faulty machine from an owner's code that is nondeterministic.
 
-Where a peer's result differs from ours, a second process of ours runs the code. If all three are
-alike in kind, that process sides with the peer as often as with us, however often the code varies.
-So each finding adds to a sum that never falls below 0 (Page's CUSUM test, as in tolerance.py), and
-only a machine that is the odd one out again and again reaches the limit.
+When a peer's result differs from ours, a second local process runs the code. If the code is merely
+nondeterministic, that process sides with the peer as often as with us, however often the code
+varies. Each finding is therefore added to a sum that never falls below 0 (Page's CUSUM test, as in
+tolerance.py). Only a machine that is the odd one out again and again reaches the limit.
 
-Each peer has two sums: one against it, and one against this machine, for results of the peer that
-the code fails to give here. `benchmarks/rl/disputes.py` measures the error rates.
+Each peer has two sums. One counts against the peer. The other counts against this machine, when the
+code fails here on an episode that the peer has scored. `benchmarks/rl/disputes.py` measures the
+error rates.
 """
 
 from collections import deque
@@ -20,25 +21,34 @@ from p2pdiloco.tasks.rl.dispatch.reputation import WORKERS_MAX
 DISPUTES_MAX = 16.0
 """The limit of a sum. It may be generous, since no disputed episode is learnt from."""
 VOUCHED_S = 1800.0
-"""For this long, a peer whose results the code gives here shows that this machine is sound. One
-peer could otherwise put another out of the run, with answers on which the code raises."""
+"""For this long, reproducing any peer's result shows that this machine is sound.
+
+One peer could otherwise put another out of the run, by sending answers on which the code raises an
+exception.
+"""
 SUBJECTS_KEPT = 256
-"""The answers of a group are often the same, and replies are cached, so each counts once."""
+"""How many disputes are remembered so that each counts only once. The answers of a group are often
+identical, and the code's replies are cached."""
 
 
 class Finding(Enum):
     """What a check has shown, with its weight against the peer and against this machine."""
 
     AGREES = (-0.1, -0.1)
-    """A machine that differs on fewer than one episode in eleven costs only those."""
+    """Both machines got the same result. A machine that differs on fewer than one episode in eleven
+    is never blamed."""
     WAVERS = (-4.0, -4.0)
     """Our two processes differ from each other."""
     PEER_DIFFERS = (1.0, 0.0)
+    """Our two processes agree with each other, but not with the peer."""
     FAILS_HERE = (0.0, 1.0)
+    """The code fails here, but has not failed at the peer."""
 
 
 @dataclass(slots=True)
 class _Sums:
+    """The evidence against one peer, and the evidence from its episodes against this machine."""
+
     theirs: float = 0.0
     ours: float = 0.0
     scored_at: float = float("-inf")
@@ -53,7 +63,10 @@ class Disputes:
         self._subjects: deque[int] = deque(maxlen=SUBJECTS_KEPT)
 
     def convicts(self, peer: PeerId, finding: Finding, subject: Hashable, now: float) -> bool:
-        """Adds a finding on `subject`, and returns whether the one whom it accuses is at fault."""
+        """Adds a finding about `subject`, and returns whether a machine is now proven faulty.
+
+        That machine is the peer after `PEER_DIFFERS`, and this one after `FAILS_HERE`.
+        """
         if finding is not Finding.AGREES:
             if (key := hash((peer, subject))) in self._subjects:
                 return False

@@ -1,4 +1,4 @@
-"""The dispatcher of one step's rollouts: which worker generates which turn.
+"""Decides which worker generates each turn of one step's rollouts.
 
     WAITING --Place--> GENERATING --TurnFinished--> ACTING --TurnReady--> WAITING (next turn)
                                                        \\--TrajectoryEnded--> ENDED
@@ -6,21 +6,25 @@
     any of them but GIVEN_UP --TurnRevoked--> WAITING (that turn)
     any of them --beyond a limit, the step's time is up--> GIVEN_UP
 
-Form "war" is WAR (arXiv 2607.17299): while there are fewer requests than a threshold, a new
-trajectory goes to the replica with the fewest and stays there (veRL's rule); from there on pairs of
-turn and replica are placed by score, within windows. Form "swarm" is ours, for replicas of
-different speed: always within windows and cache, and a turn goes elsewhere than where its history
-is cached, or to a slow replica, only if the trajectory is estimated to end sooner that way. Either
-way a trajectory moves between two turns only.
+A *replica* is a worker's engine, and a trajectory's *home* is the replica that last worked on it. A
+trajectory moves only between two turns. There are two forms of placement.
+
+The form "war" is WAR (arXiv 2607.17299). Below a threshold of requests, a new trajectory goes to
+the least loaded replica and stays there, as in veRL. Above it, pairs of turn and replica are placed
+by score, within each replica's window (concurrency.py).
+
+The form "swarm" is ours, for replicas of different speeds. It always respects windows and cache
+sizes. A turn leaves its cached history, or goes to a slow replica, only if the trajectory is
+estimated to end sooner that way.
 
 Nothing is placed before all workers have reported, or else the first would get a whole small step.
 A worker that is still installing the step's weights takes part in that first decision. Its turns
-are reserved, while the others begin theirs. They go to the others if it takes too long.
+are reserved while the other workers begin theirs, and are reassigned if it takes too long.
 
-State is soft. A dispatcher that takes over in mid-step starts from nothing but the step, waits for
-what the workers report to hold, or for `COLLECT_S`, and resumes from the furthest that is known of
-each trajectory; what nobody holds starts over and comes out the same (turns.py). At any time a turn
-counts if it is further than what is known, whoever brings it, so none counts twice.
+No state needs to survive a dispatcher. A successor that takes over in mid-step waits up to
+`COLLECT_S` for the workers to report what they hold, and resumes each trajectory from its furthest
+known turn. Trajectories that nobody holds start again (turns.py). A turn counts only if it is ahead
+of the known progress, whoever delivers it, so no turn counts twice.
 """
 
 import math
@@ -65,8 +69,11 @@ TRIES_MAX = 4
 COLLECT_S = 5.0
 """A new dispatcher waits this long for load reports, a few of their intervals."""
 INSTALL_WAIT_SHARE = 0.15
-"""Turns stay reserved for this share of the last step's rollouts. A worker that never gets the
-weights can delay a step by so much, which is less than the loss of one worker in five."""
+"""Turns stay reserved for this share of the duration of the last step's rollouts.
+
+A worker that never gets the weights can delay a step by that much, which costs less than losing one
+worker in five.
+"""
 INSTALL_WAIT_S_MIN = 2.0
 """A merge may take this long to travel, however short the steps are (planning/rollouts.py)."""
 INSTALL_WAIT_S_MAX = 30.0
@@ -74,13 +81,13 @@ INSTALL_WAIT_S_MAX = 30.0
 PATIENCE = 4.0
 """A turn times out at this multiple of its estimate."""
 TURN_S_MIN = 120.0
-"""Every turn may take this long: estimates of short ones are mostly noise."""
+"""The shortest timeout of a turn. The estimates of short turns are mostly noise."""
 QUEUED_PER_ROW = 4
-"""Turns at a replica per row of its engine: what an engine's queue holds."""
+"""The most turns at a replica for each row of its engine. The engine's queue holds that many."""
 REVIEW_S = 1.0
 """All waiting turns are reconsidered this often; in between, only those affected by a change."""
 CONSIDERED_MAX = 64
-"""Groups from which a replica may begin a trajectory next; bounds what one decision costs."""
+"""The most groups whose new trajectories one decision considers, which bounds its cost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,32 +102,36 @@ class Rules:
     wait_s_max: float = 60.0
     """A turn that has waited this long has priority (WAR's share of the sandbox's lifetime)."""
     act_s_max: float = 60.0
+    """The time that an environment may take to act on an answer."""
     turn_s_min: float = TURN_S_MIN
     turns_max: int = 64
     tokens_max: int = 1 << 16
     step_s_max: float = 3600.0
     install_wait_s: float = INSTALL_WAIT_S_MIN
-    """Turns stay reserved for an installing worker so long after another has the weights."""
+    """How long turns stay reserved for an installing worker, once another worker has the
+    weights."""
 
     def after_step_of(self, rollouts_s: float) -> Self:
-        """Returns the rules for the step that follows one whose rollouts took so long."""
+        """Returns the rules for the next step, given the duration of this step's rollouts."""
         wait_s = max(INSTALL_WAIT_S_MIN, INSTALL_WAIT_SHARE * rollouts_s)
         return replace(self, install_wait_s=min(wait_s, INSTALL_WAIT_S_MAX))
 
 
 class Placement:
-    """The state machine of one step's placement. `handle` is the only call that changes anything;
-    call it again at `deadline`.
+    """The state machine of one step's placement.
 
-    Actions on one worker must reach it in their order, or not at all.
+    Only `handle` changes its state, and must be called again at `deadline`. The actions for one
+    worker must reach that worker in order, or not at all.
     """
 
     def __init__(
         self, step: Step, rules: Rules, now: float, *, ask: Collection[PeerId] = ()
     ) -> None:
-        """`ask` lists all workers that are known at the start. Nothing is placed until each has
-        reported or is lost, or `COLLECT_S` have passed. Without it, the first report starts the
-        placement."""
+        """Starts the placement of a step. `ask` lists all workers that are known at the start.
+
+        Nothing is placed until each of them has reported or is lost, or until `COLLECT_S` has
+        passed. Without `ask`, the first report starts the placement.
+        """
         self.step = step
         self.trajectories = trajectories_of(step, now)
         for trajectory in self.trajectories:
@@ -148,7 +159,7 @@ class Placement:
 
     @property
     def deadline(self) -> float | None:
-        """When `TimePassed` is due."""
+        """The time at which `TimePassed` is due, or None once the step is done."""
         if self.is_done:
             return None
         deadlines = [t.deadline for t in self.trajectories if t.deadline is not None]
@@ -161,11 +172,14 @@ class Placement:
         return min([self._ends, *deadlines])
 
     def waits_for_install(self, worker: PeerId) -> bool:
-        """Whether the worker is still expected to install the step's weights."""
+        """Returns whether the worker is still expected to install the step's weights."""
         return worker in self._installing
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Applies an event and returns the actions. Stale events and other steps' are ignored."""
+        """Applies an event, and returns the actions.
+
+        Stale events and those of other steps are ignored.
+        """
         actions = list(self._apply(event, now))
         actions += self._overdue(now)
         if not self._unreported:
@@ -225,7 +239,7 @@ class Placement:
             yield from self._on_progress(held, event.worker, now)
 
     def _worker_installing(self, event: WorkerInstalling) -> None:
-        """Only a worker's first report can earn it a reservation."""
+        """Adds an installing worker. Only its first report can earn it a reservation of turns."""
         if event.worker in self._unreported:
             self._unreported.remove(event.worker)
             self._installing.add(event.worker)
@@ -285,7 +299,7 @@ class Placement:
         yield from self._advance(trajectory, held, worker, now)
 
     def _is_plausible(self, held: Held, trajectory: Trajectory) -> bool:
-        """Whether the rules allow for what a worker says it holds."""
+        """Returns whether the rules allow for what a worker says it holds."""
         if held.holding is Holding.ENDED:
             return True
         least = self.step.prompt_tokens[trajectory.group]
@@ -294,6 +308,7 @@ class Placement:
     def _advance(
         self, trajectory: Trajectory, held: Held, worker: PeerId | None, now: float
     ) -> Iterator[Action]:
+        """Moves the trajectory to the turn and stage of `held`."""
         turn, before, holding = held.turn.turn, trajectory.turn, held.holding
         if turn > before:
             trajectory.tries = 0
@@ -346,6 +361,7 @@ class Placement:
             yield from self._give_up(trajectory, reason, now)
 
     def _overdue(self, now: float) -> Iterator[Action]:
+        """Handles all deadlines that have passed."""
         if now >= self._collect_until:
             self._unreported.clear()
         if now >= self._reserved_until:
@@ -383,6 +399,7 @@ class Placement:
         yield GiveUp(trajectory.id, reason)
 
     def _leave(self, trajectory: Trajectory, now: float) -> None:
+        """Records that the trajectory is no longer active at its worker."""
         replica = self._replicas.get(trajectory.worker) if trajectory.worker else None
         if replica is not None:
             replica.left(trajectory.id, now)
@@ -390,7 +407,7 @@ class Placement:
         trajectory.worker = trajectory.deadline = None
 
     def _set_home(self, trajectory: Trajectory, worker: PeerId | None) -> None:
-        """Records the worker that has the trajectory's history, and evicts it from the last."""
+        """Sets the trajectory's home, and removes it from the residents of other replicas."""
         for replica in self._replicas.values():
             if replica.name != worker:
                 replica.residents.discard(trajectory.id)
@@ -493,12 +510,12 @@ class Placement:
         )
 
     def _num_wanted(self, replica: Replica) -> int:
-        """WAR's bound of a window: what is active there and its share of what waits."""
+        """Returns WAR's cap on a window: the active trajectories plus a share of the waiting."""
         waiting = sum(t.stage is TrajectoryStage.WAITING for t in self.trajectories)
         return replica.num_active + -(-waiting // len(self._replicas))
 
     def _trajectory(self, turn: TurnId) -> Trajectory | None:
-        """None for a turn of another step, or of a trajectory that the step does not have."""
+        """Returns the turn's trajectory, or None if it does not belong to this step."""
         if turn.step != self.step.number or turn.trajectory >= len(self.trajectories):
             return None
         return self.trajectories[turn.trajectory]

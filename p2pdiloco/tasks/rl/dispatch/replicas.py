@@ -1,12 +1,13 @@
 """The dispatcher's model of one replica: its speed, cache and active turns.
 
-The model follows reports and placements; an error in it costs time, never a turn. The completion
-estimate has the terms of Dynamo's and Preble's cost functions, at this replica's speed:
+The model is updated by load reports and placements. An error in it can cost time, but never a turn.
+The completion estimate has the terms of Dynamo's and Preble's cost functions, at this replica's
+speed:
 
     wait for a place + prompts ahead + uncached prompt / prefill speed
         + expected turns * (link + expected tokens * seconds per token at the batch with it)
 
-The turns are those of the whole trajectory from here on, since it will stay.
+The estimate covers all remaining turns, since a trajectory usually stays on its replica.
 """
 
 from collections import Counter, OrderedDict
@@ -40,7 +41,7 @@ class Need:
 
     @property
     def own_tokens(self) -> float:
-        """Cache that the turn takes beside the group's prompt."""
+        """The cache tokens that the turn needs in addition to its group's prompt."""
         return self.num_tokens - self.group_tokens + self.new_tokens
 
 
@@ -75,6 +76,8 @@ class PrefixMemory:
 
 @dataclass(slots=True)
 class _Active:
+    """A trajectory that is active at a replica."""
+
     need: Need
     since: float
     computed: int
@@ -83,7 +86,10 @@ class _Active:
 
 
 class Replica:
-    """One worker's engine. Active are trajectories whose turn is generated or acted on there."""
+    """The estimated state of one worker's engine.
+
+    A trajectory is *active* here while its turn is being generated, or its environment is acting.
+    """
 
     def __init__(self, name: PeerId, load: Load, rtt_s: float) -> None:
         self.name = name
@@ -119,16 +125,16 @@ class Replica:
 
     @property
     def num_free(self) -> int:
-        """Turns that may be placed here now, as far as window and rows go."""
+        """The number of further turns that the window and the rows allow."""
         return min(
             int(self.window.size) - self.num_active, self.load.num_rows - self.num_generating
         )
 
     def fits(self, need: Need, *, is_home: bool = False) -> bool:
-        """Whether the cache has room for this turn too. A single turn always fits.
+        """Returns whether the cache has room for this turn too. A single turn always fits.
 
-        A trajectory that arrives needs room for all to grow to their end. They would otherwise
-        evict each other's histories when those are longest.
+        A trajectory that is new here also needs room for all trajectories to grow to their end.
+        They would otherwise evict each other's histories just when those are longest.
         """
         more = need.own_tokens + (0 if self._groups[need.group] else need.group_tokens)
         if not is_home:
@@ -140,15 +146,15 @@ class Replica:
         return len(self.residents) - (need.trajectory in self.residents)
 
     def hit(self, need: Need) -> float:
-        """Share of the prompt that is cached here."""
+        """Returns the share of the turn's prompt that is cached here."""
         return self.memory.num_cached(need) / need.num_tokens
 
     def completion_s(self, need: Need, ahead: float, now: float, *, is_home: bool = False) -> float:
-        """Seconds until the trajectory would end, were it not for its environment, if `ahead`
-        others wait for a place here.
+        """Estimates the seconds until the trajectory would end here, ignoring its environment.
 
-        The batch counts all residents. Those that are between two turns will soon be back, and a
-        replica whose turns have just ended together would otherwise look idle.
+        `ahead` is the number of other turns that wait for a place here. The batch counts all
+        residents, because those between two turns will soon be back. A replica whose turns have
+        just ended together would otherwise look idle.
         """
         batch = min(self.num_residents_beside(need) + 1, self.load.num_rows)
         turn_s = self.rtt_s + need.new_tokens * self.token_s(batch)
@@ -157,8 +163,10 @@ class Replica:
         return wait_s + self._prefill_s(need, now) + need.turns_left * turn_s
 
     def turn_s(self, need: Need, now: float) -> float:
-        """Seconds until the turn would be generated, if it were placed now. Beyond the engine's
-        rows it has to queue there."""
+        """Estimates the seconds until the turn would be generated, if it were placed now.
+
+        If all rows of the engine are taken, this includes the time in its queue.
+        """
         batch = min(self.num_generating + 1, self.load.num_rows)
         decode_s = need.new_tokens * self.token_s(batch)
         queued = self.num_generating // self.load.num_rows
@@ -214,7 +222,7 @@ class Replica:
         self.cycle_s = before_s + FOLLOW * (took_s - before_s)
 
     def token_s(self, batch: int) -> float:
-        """Seconds per token of each sequence."""
+        """Returns the seconds per token of each sequence, at this batch size."""
         if batch not in self._token_s:
             self._token_s[batch] = _interpolated(self.load.token_s, batch)
         return self._token_s[batch]
@@ -243,7 +251,7 @@ class Replica:
 
 
 def _interpolated(table: Sequence[tuple[int, float]], batch: int) -> float:
-    """Linear between cells, proportional to the batch beyond them."""
+    """Interpolates linearly within the table, and proportionally to the batch size beyond it."""
     below = max((cell for cell in table if cell[0] <= batch), default=table[0])
     above = min((cell for cell in table if cell[0] >= batch), default=table[-1])
     if below[0] >= above[0]:

@@ -1,7 +1,8 @@
-"""Keeps statistics on each worker, and suspends those that misbehave.
+"""Keeps statistics on each worker, and suspends workers that misbehave.
 
-A failure causes a short, growing backoff; an invalid turn or a timeout causes a long one. So do
-turns that each pass a tolerant replay, but together fall too short (tolerance.py).
+A failed request causes a short, growing backoff. An invalid turn or a timeout causes a long
+suspension. So do turns that each pass a tolerant replay, but together deviate too much
+(tolerance.py).
 """
 
 from dataclasses import dataclass, field
@@ -11,7 +12,8 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.tasks.rl.tolerance import EVIDENCE_MAX
 
 FAILED_S, FAILED_MAX_S = 1.0, 120.0
-"""A worker that restarts needs some seconds."""
+"""The first and the longest backoff after a failed request. A worker needs a few seconds to
+restart."""
 LIED_S, LIED_MAX_S = 600.0, 4 * 3600.0
 """The first and longest suspension for an invalid turn or a timeout."""
 WORKERS_MAX = 1024
@@ -30,9 +32,10 @@ class WorkerRecord:
     """Prompt tokens that came from the cache."""
     failures: int = 0
     lies: int = 0
+    """The number of times that the worker was rejected for an invalid turn."""
     last_problem: str | None = None
     evidence: float = 0.0
-    """The running sum over its replayed turns, since its last lie."""
+    """The CUSUM of its replayed turns (tolerance.py), since its last invalid turn."""
 
 
 @dataclass

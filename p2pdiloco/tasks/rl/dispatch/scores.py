@@ -8,12 +8,15 @@ with t the seconds that the turn has waited, T_g the expected turns of its group
 of its prompt, N the replica's load; WAITING, CACHE > 0 > TURNS, IN_FLIGHT, and each term far
 larger than the next. The paper gives no values; these keep the terms apart at the sizes that occur.
 
-The swarm's form ranks: turns that have waited too long come first, then those whose history lies in
-this cache, since it will not for long, then those with a history elsewhere, then new trajectories;
-among them short ones while the cache is under pressure (memory comes free soon), long ones while it
-is not (a step ends with its longest trajectory: Seer, Heddle); then what is cached most. A turn
-fits only if the cache has room for all that is active, and for their growth if it is new there. It
-suits a replica only if no other is expected to end the trajectory sooner, waiting included.
+The form "swarm" ranks turns in this order: those that have waited too long, those whose history is
+in this replica's cache (it will not stay there long), those with a history elsewhere, and then new
+trajectories. Within each class, short trajectories come first while the cache is under pressure,
+because they free memory soon. Otherwise long ones come first, because a step ends with its longest
+trajectory (Seer, Heddle). Remaining ties go to the turn with the largest cached share.
+
+A turn *fits* a replica if the cache has room for all active trajectories, and also for their growth
+if the turn is new there. It *suits* the replica if no other replica is expected to end the
+trajectory sooner, including any wait.
 """
 
 from collections import deque
@@ -29,8 +32,11 @@ USE_PRESSED = 0.7
 """Above this cache utilization a replica is short of memory."""
 
 MOVE_GAIN = 0.7
-"""A trajectory moves if that is expected to leave it less than this share of its time: estimates
-are rough, and a move makes one history be computed twice."""
+"""A trajectory moves only if it is then expected to need less than this share of its remaining
+time.
+
+Estimates are rough, and after a move the history must be computed again.
+"""
 
 CROWDING_GAIN = 0.85
 """A trajectory begins on a more crowded replica only if it is expected to need less than this
@@ -68,14 +74,20 @@ class Form(Protocol):
         """Returns a pair's rank; the highest is placed."""
 
     def fits(self, candidate: Candidate, replica: Replica) -> bool:
-        """Whether the replica has room, beyond its window."""
+        """Returns whether the replica's cache has room for the turn.
+
+        The window is checked elsewhere.
+        """
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
-        """False if the turn should wait for another replica; asked of the best pair only."""
+        """Returns False if the turn should wait for another replica.
+
+        This is called only for the best pair.
+        """
 
 
 class War:
-    """The paper's score."""
+    """The form "war", which ranks by the paper's score and refuses no pair."""
 
     def rank(self, candidate: Candidate, replica: Replica) -> Key:
         return (
@@ -115,7 +127,7 @@ class Swarm:
         return replica.fits(candidate.need, is_home=candidate.home == replica.name)
 
     def suits(self, candidate: Candidate, replica: Replica) -> bool:
-        """Whether the replica suits: a trajectory leaves home only if it gains clearly."""
+        """Returns whether to place the turn here. It leaves its home only for a clear gain."""
         home = next((each for each in self.replicas if each.name == candidate.home), None)
         if home is None:
             return self._is_best_start(candidate, replica)
@@ -126,8 +138,10 @@ class Swarm:
         return best_s >= MOVE_GAIN * home_s
 
     def _is_best_start(self, candidate: Candidate, replica: Replica) -> bool:
-        """Whether a trajectory without a home should begin on this replica. One of the least
-        crowded replicas is best, unless another is clearly faster."""
+        """Returns whether a trajectory without a home should begin on this replica.
+
+        One of the least crowded replicas is best, unless another is clearly faster.
+        """
         fewest = min(len(each.residents) for each in self.replicas)
 
         def penalized_s(place: Replica) -> float:
@@ -175,7 +189,7 @@ def pairs(
 def _one_pass(
     rankings: Sequence["_Ranking"], form: Form
 ) -> Generator[tuple[Candidate, Replica], None, bool]:
-    """Yields the best pair or refuses it, until none is left. Returns whether it has yielded."""
+    """Yields or refuses the best pair, until none is left. Returns whether any pair was yielded."""
     has_placed = False
     while choices := [r for r in rankings if r.best is not None]:
         chosen = max(choices, key=lambda r: r.best or ())
@@ -238,7 +252,7 @@ class _Ranking:
         )
 
     def refuse(self) -> None:
-        """Drops the best pair, and after `REFUSALS_MAX` all others of its kind."""
+        """Drops the best pair, and after `REFUSALS_MAX` all of its kind (new or resumed)."""
         is_new = self.queue[0].is_new
         self._refused[is_new].add(-self._ranked.pop()[2])
         if len(self._refused[is_new]) >= REFUSALS_MAX:

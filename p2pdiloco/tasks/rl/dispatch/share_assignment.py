@@ -1,9 +1,11 @@
 """Assigns a step's groups to learners, and decides when to resend a share.
 
-Learners are sorted by id, so two dispatchers assign alike. A member without groups gets an empty
-share, because the swarm waits for its steps. Accepted groups are reassigned only if their member is
-gone for `ORPHANED_S` and had not trained on them. Others are reassigned as soon as it is gone, or
-has refused for `REFUSING_S`, so a member that leaves cannot stall the step.
+Learners are sorted by id, so that two dispatchers make the same assignment. A member without groups
+gets an empty share, because the swarm waits for its steps.
+
+Groups that a member has accepted are reassigned only if it has been gone for `ORPHANED_S` without
+having trained on them. Groups that it has not accepted are reassigned as soon as it is gone, or has
+refused them for `REFUSING_S`. A member that leaves can thus not stall the step.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -41,7 +43,7 @@ class LearnersSeen:
 
 @dataclass(frozen=True, slots=True)
 class ShareTaken:
-    """Answers SendShare."""
+    """Answers `SendShare`: the member has accepted the groups."""
 
     peer: PeerId
     groups: tuple[int, ...]
@@ -49,14 +51,14 @@ class ShareTaken:
 
 @dataclass(frozen=True, slots=True)
 class ShareFailed:
-    """Answers SendShare: it did not arrive, or was refused."""
+    """Answers `SendShare`: the share did not arrive, or was refused."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class SendShare:
-    """Give the member all episodes of these groups; answer: ShareTaken or ShareFailed."""
+    """Sends a member all episodes of these groups. `ShareTaken` or `ShareFailed` answers it."""
 
     peer: PeerId
     groups: tuple[int, ...]
@@ -67,6 +69,8 @@ Event = LearnersSeen | ShareTaken | ShareFailed
 
 @dataclass(slots=True)
 class _Member:
+    """The state of one member's shares in this step."""
+
     life: int
     seen_at: float
     offered_at: float
@@ -95,8 +99,10 @@ class _Member:
 
 
 class ShareAssignment:
-    """The assignment of one step. Only `handle` changes state. It has no deadline, and needs
-    `LearnersSeen` every second."""
+    """The state machine that assigns one step's groups.
+
+    Only `handle` changes its state. It has no deadline, but needs `LearnersSeen` every second.
+    """
 
     def __init__(
         self,
@@ -105,9 +111,13 @@ class ShareAssignment:
         taken: Mapping[PeerId, Collection[int]],
         unreachable: Collection[PeerId] = (),
     ) -> None:
-        """`groups` are those with episodes. `taken` lists what members accepted from a previous
-        dispatcher, empty shares too; unknown groups are ignored. A share lasts `inner_steps`. The
-        `unreachable` get no groups at first, since the step may end before they count as gone."""
+        """Starts the assignment of `groups`, which are those that have episodes.
+
+        A learner trains on a share for `inner_steps`. `taken` lists the groups that members have
+        accepted from a previous dispatcher, including empty shares. Unknown groups in it are
+        ignored. The `unreachable` members get no groups at first, since the step may end before
+        they count as gone.
+        """
         self._inner_steps, self._unreachable = inner_steps, unreachable
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
         self._unassigned = set(groups).difference(*self._taken_before.values())

@@ -19,8 +19,11 @@ class DispatcherTimeout:
         self._since = 0.0
 
     def is_over(self, version: int, dispatcher: Hashable, signs: Hashable, now: float) -> bool:
-        """Whether to skip the dispatcher. `signs` changes with each request from it, and is None
-        while we need nothing from it."""
+        """Returns whether the dispatcher has been idle for so long that it should be skipped.
+
+        `signs` is any value that changes with each request from the dispatcher. It is None while
+        this node needs nothing from the dispatcher.
+        """
         seen = (version, dispatcher, signs)
         if seen != self._seen or signs is None:
             self._seen, self._since = seen, now

@@ -8,7 +8,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, Step, TurnId
 
 FOLLOW = 0.3
-"""alpha of WAR's moving averages: weight of what was observed last."""
+"""The weight of the newest observation in the moving averages (WAR's alpha)."""
 TURNS_PRIOR, NEW_TOKENS_PRIOR = 4.0, 128.0
 """The estimates before the step's first observation."""
 
@@ -34,7 +34,7 @@ _ORDER = list(Holding)
 
 @dataclass(slots=True)
 class Trajectory:
-    """One trajectory's progress. `turn` is the one that waits, is generated, or is acted on."""
+    """One trajectory's progress. `turn` is the number of its current turn."""
 
     id: int
     group: int
@@ -47,11 +47,11 @@ class Trajectory:
     stage: TrajectoryStage = TrajectoryStage.WAITING
     turn: int = 0
     worker: PeerId | None = None
-    """The worker at which it is active; None while it waits or is at an end."""
+    """The worker at which the trajectory is active. It is None while waiting, and after the end."""
     home: PeerId | None = None
     """The worker at which it was active last, and which may have its history cached."""
     computed: int = 0
-    """Tokens of its history that home has computed."""
+    """The number of tokens of the history that `home` has computed."""
     tries: int = 0
     """Times that this turn was placed."""
     deadline: float | None = None
@@ -62,7 +62,7 @@ class Trajectory:
         return self.stage not in (TrajectoryStage.ENDED, TrajectoryStage.GIVEN_UP)
 
     def is_behind(self, turn: int, holding: Holding) -> bool:
-        """Whether this turn and stage are ahead of the known progress."""
+        """Returns whether this turn and stage are ahead of the known progress."""
         if not self.is_open:
             return False
         known = self.turn, _ORDER.index(_RANK[self.stage])
@@ -97,8 +97,11 @@ class Expectations:
         self._growth.add(num_tokens)
 
     def later_tokens(self, group: int, turn: int) -> float:
-        """Estimates what the turns after this one will add. It is 0 until a second turn was seen,
-        so that a task of single turns fills the caches."""
+        """Estimates how many tokens the turns after this one will add.
+
+        The estimate is 0 until a second turn has been seen, so that a single-turn task fills the
+        caches.
+        """
         return (self.turns_left(group, turn) - 1) * (self._growth.value or 0.0)
 
     def turns(self, group: int) -> float:

@@ -20,7 +20,7 @@ from p2pdiloco.data.records import Message
 REWARD_MAX = 1e9
 """The largest magnitude of a reward."""
 SCORES_MAX = 16
-"""The reward functions whose own results are reported."""
+"""The most reward functions whose individual scores are reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Ended:
 
     reward: float
     scores: tuple[float | None, ...] = field(default=(), compare=False)
-    """What each reward function gave, before its weight."""
+    """The score from each reward function, before weighting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Failed:
 
 
 class EnvironmentFailed(ValueError):
-    """The environment failed on this machine, where no `Failed` episode can express that."""
+    """The environment has failed on this machine, at a point where it cannot return `Failed`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ Outcome: TypeAlias = Observed | Ended
 
 @runtime_checkable
 class Environment(Protocol):
-    """The state of one episode."""
+    """One episode's environment, which exchanges plain text with the policy."""
 
     @property
     def prompt(self) -> str:
@@ -86,7 +86,10 @@ class Environment(Protocol):
 
 
 class Dialogue(Protocol):
-    """The state of one episode. Nothing is called after `Ended` or `Failed`."""
+    """One episode's environment, which may also exchange messages and offer tools.
+
+    No method is called after one has returned `Ended` or `Failed`.
+    """
 
     @property
     def prompt(self) -> str | Sequence[Message]: ...
@@ -98,17 +101,19 @@ class Dialogue(Protocol):
     def step(self, completion: Completion) -> Outcome | Replied | Failed: ...
 
     def truncate(self) -> Ended | Failed:
-        """Scores a trajectory that a limit ends, though the last `step` wanted to continue."""
+        """Scores a trajectory that has reached a limit before the environment ended it."""
 
 
 class Task(Protocol):
     """A family of environments, one per seed."""
 
     def begin(self, seed: int) -> Environment | Dialogue:
-        """The environment of this seed; may raise `EnvironmentFailed`."""
+        """Returns the environment for this seed. May raise `EnvironmentFailed`."""
 
 
 class TextTask(Task, Protocol):
+    """A task whose environments exchange plain text."""
+
     def begin(self, seed: int) -> Environment: ...
 
 
@@ -135,7 +140,10 @@ class _TextDialogue:
 
 
 def number_in(answer: str) -> int | None:
-    """The answer as a number, if it is nothing else: up to nine digits, a sign, spaces around."""
+    """Parses an answer that is only an integer of up to nine digits. Returns None otherwise.
+
+    A minus sign and surrounding white space are allowed.
+    """
     text = answer.strip()
     digits = text.removeprefix("-")
     if not (digits.isascii() and digits.isdecimal() and len(digits) <= 9):

@@ -10,7 +10,7 @@ _SUM = re.compile(r" *(-?\d{1,9}) *([-+*]) *(-?\d{1,9}) *", re.ASCII)
 
 
 def calculator(argument: str) -> str:
-    """One operation on two whole numbers of up to nine digits."""
+    """Adds, subtracts or multiplies two integers of up to nine digits."""
     parts = _SUM.fullmatch(argument)
     if parts is None:
         return "not a sum"

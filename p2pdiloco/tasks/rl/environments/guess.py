@@ -12,6 +12,8 @@ _GUESS_REWARD = 0.05
 
 @dataclass(slots=True)
 class _Guessing:
+    """One game of `Guess`."""
+
     prompt: str
     secret: int
     numbers: int
@@ -32,7 +34,11 @@ class _Guessing:
 
 @dataclass(frozen=True, slots=True)
 class Guess:
-    """A hit earns 0.5 to 1, more if it is early. A final miss earns up to 0.2, by its distance."""
+    """The task of guessing a number.
+
+    A correct guess earns 0.5 to 1, and more if it is early. A wrong last guess earns up to 0.2,
+    depending on how close it is.
+    """
 
     numbers: int = 10
     turns_max: int = 4

@@ -1,8 +1,8 @@
 """The environment `reasoning-gym:NAME`: questions from that optional package.
 
-Each takes a single turn. The version is pinned, because all nodes must derive the same question
-from a seed. Some of its scorers evaluate the answer as Python, so only the default scorer and
-`SCORERS_READ` are allowed.
+Each question takes a single turn. The package's version is pinned, because all nodes must derive
+the same question from a seed. Some of its scorers evaluate the answer as Python, so only generators
+with the default scorer, and those in `SCORERS_READ`, are allowed.
 """
 
 import importlib.metadata
@@ -28,6 +28,8 @@ Entry: TypeAlias = Mapping[str, object]
 
 
 class _Dataset(Protocol):
+    """The part of a reasoning-gym dataset that we use."""
+
     def __getitem__(self, index: int) -> Entry: ...
 
     def score_answer(self, answer: str, entry: Entry) -> float: ...
@@ -35,12 +37,14 @@ class _Dataset(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Scored:
+    """One question, which its generator scores."""
+
     prompt: str
     dataset: _Dataset
     entry: Entry
 
     def act(self, answer: str) -> Outcome:
-        """Clamps the score to [0, 1]. One that is not finite counts as 0."""
+        """Scores the answer within [0, 1]. A score that is not finite counts as 0."""
         score = float(self.dataset.score_answer(answer.strip(), self.entry))
         return Ended(min(1.0, max(0.0, score)) if math.isfinite(score) else 0.0)
 

@@ -13,6 +13,8 @@ the policy gets stuck on four zeros, which need no line break."""
 
 @dataclass(frozen=True, slots=True)
 class _Question:
+    """One sum, and its solution."""
+
     prompt: str
     solution: int
 
@@ -27,7 +29,10 @@ class _Question:
 
 @dataclass(frozen=True, slots=True)
 class Sums:
-    """Wrong answers earn a little, so that there is a signal before the first correct one."""
+    """The task of adding two numbers from 0 to `largest`.
+
+    Wrong answers earn a little, so that there is a learning signal before the first correct answer.
+    """
 
     largest: int = 99
 

@@ -14,12 +14,15 @@ Tool: TypeAlias = Callable[[str], str]
 """Maps an argument to a result. It never raises: an invalid argument yields an error message."""
 
 RESULT_CHARS_MAX = 2000
-"""A longer result is cut: it would fill the context."""
+"""A longer result is truncated, because it would fill the context."""
 ARGUMENT_CHARS_MAX = 2000
+"""An answer with a longer argument does not count as a call."""
 
 
 @dataclass(slots=True)
 class _WithTools:
+    """An environment whose tool calls are answered here, and whose other turns are passed on."""
+
     environment: Environment
     manual: str
     tools: Mapping[str, Tool]
@@ -43,7 +46,7 @@ class _WithTools:
 
 @dataclass(frozen=True, slots=True)
 class WithTools:
-    """A task whose policy may call tools `calls_max` times; one more call ends it with 0."""
+    """A task whose policy may call tools. A call beyond `calls_max` ends it with the reward 0."""
 
     task: TextTask
     manual: str
