@@ -1,6 +1,7 @@
-"""The workload of the bootstrap peer of an RL run.
+"""The workload of the bootstrap peer in an RL run.
 
-It collects the members' results of each step, for the page, the metrics and TensorBoard.
+The workload collects each step's results from the members, for the status page, the metrics and
+TensorBoard.
 """
 
 import asyncio
@@ -25,17 +26,20 @@ from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload, Curves
 
 POLL_S, ASK_S = 1.0, 10.0
 MEMBERS_MAX = 64
-"""The most members that are asked. Of a larger swarm, they are a sample."""
+"""The most members that are asked for results. In a larger swarm, they are a random sample."""
 TEXT_PERIOD_S = 600.0
-"""TensorBoard's transcripts then take at most 5 MB a day, unless they are not in Latin letters."""
+"""The shortest time between transcripts for TensorBoard, which then take at most 5 MB a day in
+Latin script."""
 
 logger = logging.getLogger(__name__)
 
 
 class RlBootstrapWorkload(BootstrapWorkload):
-    """Polls the members after each merge. A step counts the shares that have ended by then.
+    """Polls the members after each merge.
 
-    The constructor reads the names of the rewards from `files`, and blocks.
+    A step's figures cover the shares that have ended by then.
+
+    The constructor blocks, because it reads the names of the rewards from `files`.
     """
 
     evaluates_loss = False
@@ -91,6 +95,7 @@ class RlBootstrapWorkload(BootstrapWorkload):
             return Results()
 
     def _take(self, answers: Sequence[Results], steps: range) -> None:
+        """Adds the members' results for `steps` to the status and to the curves."""
         state, disk = self._shell.node.state, self._shell.storage.disk
         by_step: defaultdict[int, list[ShareProcessed]] = defaultdict(list)
         for share in (share for each in answers for share in each.shares if share.step in steps):

@@ -31,7 +31,10 @@ class RlChecks(WorkloadChecks):
             write_task(self._inputs, files)
 
     def template_system_message(self, given: str, tokenizer: PreTrainedTokenizerBase) -> str | None:
-        """The prompts may come from the task's code, so only the template can add the message."""
+        """Returns the system message for the chat template, or warns that it has no effect.
+
+        The prompts may come from the task's code, so only the template can add the message.
+        """
         if self._rolls_out_chats(tokenizer):
             return given
         self._inputs.warnings.append(
@@ -61,7 +64,10 @@ class RlChecks(WorkloadChecks):
 
 
 def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
-    """Raises UserError if a rollout worker would refuse the model. Leaves it unfit to train."""
+    """Raises UserError if a rollout worker would refuse the model.
+
+    The model is modified, and cannot be trained afterwards.
+    """
     prepare_and_check(model, is_exact=spec.rolls_out_exactly)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(

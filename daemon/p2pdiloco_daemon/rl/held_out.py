@@ -1,4 +1,4 @@
-"""Evaluates a policy on tasks that no step of its run has had. It imports torch."""
+"""Evaluates a policy on tasks that its run has not trained on. This module imports torch."""
 
 import time
 from dataclasses import dataclass, replace
@@ -19,14 +19,19 @@ from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 @dataclass(frozen=True, slots=True)
 class Played:
+    """The result of an evaluation."""
+
     reward: float
-    """The mean; a failed episode counts as 0."""
+    """The mean reward. A failed episode counts as 0."""
     sample: str
-    """The first trajectory."""
+    """The text of the first trajectory."""
 
 
 def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -> Played:
-    """Plays each task once, at the run's temperature. It runs the run's code, if that has any."""
+    """Plays `num_tasks` held-out tasks once each, at the run's temperature.
+
+    If the run has code of its own, this runs that code.
+    """
     with open_rl_task(spec, files, held_out=True) as task:
         rules = rulebook_of(files.localized(spec), "evaluation", 0, task)
         rules = replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))

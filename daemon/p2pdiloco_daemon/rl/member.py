@@ -30,8 +30,11 @@ NEEDS_CONSENT = "This run has code of its own: answer the question in the node's
 
 
 class RlWorkload(ServingWorkload):
-    """Generates the swarm's turns with the rollout worker, dispatches them when that is this node's
-    role, and gives the learner its share of each step's episodes."""
+    """The workload of an RL member.
+
+    It generates turns with the rollout worker, dispatches them while this node is elected, and
+    gives the learner its share of each step's episodes.
+    """
 
     _service: RlService
     _shares: ShareReport

@@ -1,8 +1,8 @@
-"""Shows what a member has learnt from lately, and passes it to the bootstrap peer's page.
+"""Shows a member's recent rewards and episodes, and serves them to the bootstrap peer.
 
-    GET /v1/results/{step}/{count}   JSON: its shares from that step on, and so many episodes
+    GET /v1/results/{step}/{count}   JSON: the shares from `step` on, and `count` episodes
 
-The figures are the member's word. They are shown, and decide nothing.
+The figures are the member's own claims. They are only displayed, and decide nothing.
 """
 
 from collections.abc import Sequence
@@ -22,10 +22,12 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 
 RESULTS_BYTES_MAX = 1 << 18
-"""The transcripts of a page, with every character escaped."""
+"""The largest response. It fits a page's transcripts, even with every character escaped."""
 
 
 class Results(BaseModel):
+    """A member's recent share statistics and episodes."""
+
     model_config = ConfigDict(ser_json_inf_nan="constants")
 
     shares: Sequence[ShareProcessed] = Field(default=(), max_length=SHARES_KEPT)
@@ -47,6 +49,8 @@ def with_results(
 def add_results(
     app: web.Application, shares: ShareReport, episodes: RecentEpisodes, traffic: Traffic
 ) -> None:
+    """Adds the route that serves this member's results."""
+
     async def get(request: web.Request) -> web.StreamResponse:
         step, count = (int(request.match_info[key]) for key in ("step", "count"))
         results = Results(
@@ -59,7 +63,7 @@ def add_results(
 
 
 async def fetch_results(exchange: Exchange, peer: str, step: int, count: int) -> Results:
-    """Raises OSError, or PeerError for figures that no share can have."""
+    """Fetches a member's results. Raises OSError, or PeerError if they are invalid."""
     body = await exchange.get(peer, f"/v1/results/{step}/{count}", RESULTS_BYTES_MAX)
     try:
         results = Results.model_validate_json(body)

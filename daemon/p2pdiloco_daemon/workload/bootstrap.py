@@ -1,4 +1,4 @@
-"""What the bootstrap peer does beside following the merges."""
+"""The bootstrap peer's workload: what it does besides following the merges."""
 
 from collections.abc import Coroutine, Mapping
 from typing import Protocol
@@ -17,8 +17,8 @@ class BootstrapWorkload(WorkloadReport):
     """The bootstrap peer's part in a kind of run."""
 
     evaluates_loss = True
-    """Whether an evaluation is a held-out loss. Only then can the owner's learner take it over, and
-    only then can it judge unwitnessed merges."""
+    """Whether an evaluation computes a held-out loss. Only then can the owner's learner evaluate
+    for the bootstrap peer, and only then can evaluations judge unwitnessed merges."""
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns, by name, the work that runs until the bootstrap peer leaves."""

@@ -1,4 +1,4 @@
-"""What the owner's checks do for a kind of run, beside building its model and taking a step."""
+"""The workload of the owner's preflight checks: what they do besides the model's test step."""
 
 from pathlib import Path
 from typing import Protocol
@@ -24,12 +24,14 @@ class DraftInputs(Protocol):
 
 
 class WorkloadChecks:
-    """The steps of a check in which a workload can take part, in their order. Each raises UserError
-    for a draft that cannot be trained."""
+    """The hooks through which a workload takes part in the preflight checks, in their order.
+
+    Each hook raises UserError for a draft that cannot be trained.
+    """
 
     has_examples = True
-    """Whether learners step on a data set's examples. Otherwise the run has no shards, and the
-    passes and logits of a usual step say nothing about its memory."""
+    """Whether learners train on a data set's examples. If not, the run has no shards, and an
+    ordinary step says nothing about its memory needs."""
     generates = False
     """Whether every node generates with the model, so that `try_generating` is needed."""
 
@@ -42,12 +44,15 @@ class WorkloadChecks:
         return None
 
     def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
-        """Returns the manifest with what only this workload signs."""
+        """Returns the manifest, with the keys that only this workload needs."""
         return manifest
 
     def try_task(self, spec: RunSpec, files: RunFiles) -> CodeFacts | None:
-        """Tries the built run without its model. Returns facts about its code, if it has any."""
+        """Tests the built run without its model. Returns facts about its code, if it has any."""
         return None
 
     def try_generating(self, spec: RunSpec, model: PreTrainedModel, device: str) -> None:
-        """Tries to generate as a node with this device would. The model is then unfit to train."""
+        """Tests generation as a node with this device would run it.
+
+        The model cannot train afterwards.
+        """

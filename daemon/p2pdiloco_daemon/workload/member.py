@@ -1,4 +1,4 @@
-"""What a member's node does beside training and merging."""
+"""A member's workload: what its node does besides training and merging."""
 
 from collections.abc import AsyncIterator, Coroutine
 from concurrent.futures import Executor
@@ -47,24 +47,24 @@ class Resources:
 
 
 class Workload(WorkloadReport):
-    """The steps of a node's life in which a workload can take part, in their order."""
+    """The hooks through which a workload takes part in a node's life, in their order."""
 
     num_processes = 0
     """The number of processes that compute beside the learner, and share the cores with it."""
 
     async def prepare(self, fetch: Fetch) -> None:
-        """Gets the workload's own files before any others. Raises UserError."""
+        """Fetches the workload's own files, before any others. May raise UserError."""
 
     @asynccontextmanager
     async def opened(self, shell: NodeShell, report: LearnerReport) -> AsyncIterator[None]:
-        """Holds what the routes need. The core is restored by now, but does not run yet."""
+        """Holds the resources that the routes need. The core is restored, but not running yet."""
         yield
 
     def add_routes(self, server: web.Application) -> None:
         """Adds routes to the peer API. The node calls this again for each new host."""
 
     def on_learner(self, event: LearnerEvent) -> None:
-        """Takes an event of the learner. The first ones may come before `running`."""
+        """Handles an event of the learner. The first events may arrive before `running`."""
 
     @asynccontextmanager
     async def running(
@@ -78,7 +78,7 @@ class Workload(WorkloadReport):
         return {}
 
     def serving_load(self) -> Serves | None:
-        """Returns the requests that the workload answers, which pacing must not delay."""
+        """Returns the load of the workload's requests, which pacing must not delay."""
         return None
 
     async def stop(self) -> None:

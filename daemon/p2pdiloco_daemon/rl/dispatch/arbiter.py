@@ -22,7 +22,10 @@ Recheck = Callable[[bytes], Awaitable[Sequence[Verdict]]]
 
 
 class Arbiter:
-    """`step_aside` is called with the reason when this machine proves unable to run the code."""
+    """Resolves disputes about the results of the owner's code.
+
+    `step_aside` is called with the reason when this machine proves unable to run the code.
+    """
 
     def __init__(
         self, rulebook_of: Callable[[int], RolloutConfig], step_aside: Callable[[str], None]
@@ -69,6 +72,7 @@ class Arbiter:
         return verdict
 
     def _compare(self, first: Verdict, second: Verdict | None) -> Finding | None:
+        """Interprets a second opinion on a disputed episode. Returns None if it shows nothing."""
         if second is None:  # If the code never succeeded here, blame this node.
             return Finding.FAILS_HERE if first.is_unchecked and not self._has_agreed else None
         if first.is_unchecked:
@@ -86,6 +90,7 @@ class Arbiter:
         return Finding.PEER_DIFFERS if first.result == second.result else Finding.WAVERS
 
     async def _second_opinion(self, episode: Episode, ended: bool) -> Verdict | None:
+        """Checks the transcript in the daemon's code process. Returns None if that stays busy."""
         check = check_transcript if ended else check_history
         try:
             async with asyncio.timeout(QUEUED_S):

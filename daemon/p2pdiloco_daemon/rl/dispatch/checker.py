@@ -19,14 +19,17 @@ from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
 POLICY_WAIT_S = 5.0
 """The time that a check waits for the worker to install the step's policy."""
 RETRY_S = 0.5
+"""The delay before a busy worker is asked for a check again."""
 HUNG_S = 120.0
 """The timeout per episode, after which the worker counts as down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checker:
-    """Verifies episodes. `own` returns the local worker, if any. Peers must not be able to predict
-    `rng`."""
+    """Verifies episodes.
+
+    `own` returns the local worker, if there is one. Peers must not be able to predict `rng`.
+    """
 
     own: Callable[[], LocalWorker | None]
     rulebook_of: Callable[[int], RolloutConfig]
@@ -45,8 +48,11 @@ class Checker:
     async def verdicts(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
     ) -> Sequence[Verdict]:
-        """Returns the verdict on each well-formed episode, complete or partial. The results
-        of the owner's code convict nobody here."""
+        """Returns a verdict on each well-formed episode. `ended` says whether they are complete.
+
+        The episodes at the indices `replayed` are also replayed. A differing result of the owner's
+        code is blamed on nobody here.
+        """
         found = await self._of_worker(step, episodes, replayed, ended)
         if found is None:
             found = await asyncio.to_thread(self._transcripts, step, episodes, ended)
@@ -84,6 +90,7 @@ class Checker:
     async def _of_worker(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
     ) -> list[Verdict] | None:
+        """Returns the local worker's verdicts, or None if it is down, hung or stays busy."""
         give_up_at = asyncio.get_running_loop().time() + POLICY_WAIT_S
         while (own := self.own()) and own.is_ready:
             try:

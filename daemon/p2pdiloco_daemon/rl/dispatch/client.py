@@ -1,4 +1,4 @@
-"""The client of peers' rollout workers, which `routes` serves.
+"""The client for the rollout workers of other nodes. `routes.py` is the server.
 
 All turns sent to a peer share one websocket, opened on demand and closed when idle. A dead, slow or
 busy peer raises `ExchangeError`, and a protocol violation PeerError. A refused turn raises the same
@@ -68,6 +68,7 @@ class WorkerClient:
         self._connections: dict[asyncio.Task[None], _Connection] = {}
 
     def connection(self, peer: str) -> "_Connection":
+        """Returns the open connection to a peer, and opens one if there is none."""
         for connection in self._connections.values():
             if connection.peer == peer and connection.is_open:
                 return connection
@@ -84,6 +85,8 @@ class WorkerClient:
 
 @dataclass(frozen=True, slots=True)
 class RemoteWorker(Worker):
+    """A peer's rollout worker, reached over the network."""
+
     client: WorkerClient
     peer: str
 

@@ -35,12 +35,14 @@ from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.status import view
 
 FALSE_ALARM_S, FALSE_ALARM_MAX_S = 600.0, 4 * 3600.0
-"""A peer that disputed a valid share is ignored for this long, because a recheck is expensive."""
+"""The first and the longest time for which a peer's disputes are ignored after it has disputed a
+valid share. A recheck is expensive."""
 PING_S = 15.0
 """Every member is pinged this often, several times within its dispatcher timeout."""
 POLL_S = 0.25
+"""The interval between checks of whether this node is elected."""
 RETRY_S = 5.0
-"""The delay before a step in which no trajectory ended is passed over."""
+"""The delay before a step in which no trajectory ended is skipped."""
 
 
 class Dispatcher:
@@ -57,7 +59,7 @@ class Dispatcher:
         inner_steps: int,
         checker: Checker,
     ) -> None:
-        """`step_of` builds the step of a version; it may be slow and runs in a thread."""
+        """Creates an idle dispatcher. `step_of` builds a version's step, and runs in a thread."""
         self._swarm = swarm
         self._worker_of = worker_of
         self._receiver = receiver
@@ -92,7 +94,7 @@ class Dispatcher:
         )
 
     def on_request(self, peer: PeerId) -> None:
-        """A rollout request from the elected dispatcher shows that it is active."""
+        """Counts a rollout request from the elected dispatcher, which shows that it is active."""
         self._num_requests += peer == self._swarm.dispatcher
 
     async def run(self) -> None:
@@ -121,6 +123,7 @@ class Dispatcher:
         return (swarm.version, swarm.head) if is_mine else None
 
     async def _run_while_elected(self, version: int, head: str | None) -> None:
+        """Runs a step until this node is no longer elected for it, or the step must be redone."""
         task = asyncio.create_task(self._step(version), name=f"dispatch step {version}")
         try:
             is_redo = self._redone_version == version
@@ -162,7 +165,7 @@ class Dispatcher:
         await self._sender.run()
 
     async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
-        """Returns groups of failed episodes. Only a merge leads to other tasks."""
+        """Returns one failed episode per group, because only a merge leads to new tasks."""
         self._swarm.note(
             f"step {step.number} brought nothing to learn from, and is passed over: its prompts"
             " leave no room within data.sequence_length, or the task's code or the workers failed"
@@ -181,7 +184,7 @@ class Dispatcher:
                         tasks.create_task(self._ping(worker), name=f"ping {worker}")
 
     async def _ping(self, worker: PeerId) -> None:
-        """Resets the `DispatcherTimeout` of a member that has no share yet."""
+        """Requests a member's load, which resets its `DispatcherTimeout` while it has no share."""
         with suppress(*Expected):
             async with asyncio.timeout(LOAD_S):
                 await self._worker_of(worker).load()

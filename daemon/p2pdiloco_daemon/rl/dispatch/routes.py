@@ -37,15 +37,21 @@ from p2pdiloco_daemon.rl.worker.trajectories import TURNS_MAX, UNSENT_BYTES_MAX,
 REASON_BYTES_MAX = 123
 """The limit of a websocket's close frame (RFC 6455, 5.5)."""
 OTHERS_MAX = TURNS_MAX // 4
-"""Concurrent turns for all peers but the dispatcher. Nodes may briefly disagree about who that is,
-but no peer may crowd it out."""
+"""The most concurrent turns for all peers other than the dispatcher.
+
+Nodes may briefly disagree about who dispatches, but no peer may crowd out the dispatcher.
+"""
 UNSENT_OTHERS_MAX = UNSENT_BYTES_MAX // 4
-"""Their limit on unread commands, which outlast the slot of a withdrawn turn."""
+"""Those peers are refused while the worker has this many bytes of unread commands. A command stays
+unread even after its turn is withdrawn."""
 
 
 class RolloutRoutes:
-    """The HTTP handlers of the local worker. The callables return the local worker and the elected
-    dispatcher, if any."""
+    """The HTTP handlers that serve the local worker.
+
+    `worker` returns the local worker, and `dispatcher` the elected dispatcher. Both may return
+    None.
+    """
 
     def __init__(
         self,

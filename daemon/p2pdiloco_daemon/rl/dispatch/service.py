@@ -38,7 +38,7 @@ class RlService:
     def __init__(
         self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles, task: Task
     ) -> None:
-        """`task` may block, and is only used in threads."""
+        """Assembles the parts. `task` may block, so it is used only in threads."""
         self.learner: learners.Learner | None = None
         self.rollouts: Rollouts | None = None
         self._spec = files.localized(signed.spec)
@@ -101,6 +101,7 @@ class RlService:
 
     @web.middleware
     async def _notice(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Reports each rollout request to the timeout that detects an idle dispatcher."""
         if self._dispatcher and request.path.startswith("/v1/rollouts/"):
             self._dispatcher.on_request(PeerId(sender()))
         return await handler(request)

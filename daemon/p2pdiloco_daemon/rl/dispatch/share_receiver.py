@@ -7,11 +7,13 @@
 A share is accepted only for our version, and from a peer that may dispatch it. Each trajectory
 counts once, whoever sends it. A restarted learner gets its share again.
 
-The sender checks every transcript, so it is blamed for an invalid one at once. It replays only a
-sample of the tokens, so the first invalid token is reported to it, and the second is blamed on it.
-Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter`), or
-that only just fails a tolerant replay, which the sender's rounding may have passed. The learner
-gets placeholders for those.
+The sender checks every transcript, so it is blamed for an invalid transcript at once. It replays
+only a sample of the tokens, so the first invalid token is reported to it, and only the second is
+blamed on it.
+
+Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter.py`).
+The same holds for an episode that only just fails a tolerant replay, since it may have passed with
+the sender's rounding. The learner gets placeholders for these episodes.
 """
 
 import asyncio
@@ -37,10 +39,13 @@ SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
 SHARE_BYTES_MAX = 64 << 20
 """This bounds the memory that one peer's upload can take."""
 EPISODES_MAX = 4096
+"""The most episodes in a share."""
 GROUPS_BYTES_MAX = 16 * EPISODES_MAX
+"""The largest list of accepted groups."""
 BODY_S = 120.0
 """The timeout for receiving a share."""
 DOUBTED = 422
+"""The HTTP status with which a share is refused for an invalid token."""
 CHECK_S = 60.0
 """The timeout for verifying a share. The sender retries after it."""
 
@@ -71,6 +76,8 @@ _Judged = tuple[bytes, Verdict]
 
 
 class _WireShare(BaseModel):
+    """The body of a POST: the packed episodes of a share."""
+
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
     episodes: list[Annotated[bytes, Field(max_length=EPISODE_BYTES_MAX)]] = Field(
@@ -79,6 +86,8 @@ class _WireShare(BaseModel):
 
 
 class _WireGroups(BaseModel):
+    """The body of the response to a GET: the groups that this member has accepted."""
+
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
     groups: list[Annotated[int, Field(ge=0, lt=1 << 32)]] = Field(max_length=EPISODES_MAX)
@@ -157,6 +166,7 @@ class ShareReceiver:
         return share if is_past or share.head == self._swarm.head else None
 
     def _require_dispatcher(self, peer: PeerId, step: int) -> None:
+        """Raises NotYet or ShareRefused unless the peer may send a share of this step now."""
         version, dispatcher = self._swarm.version, self._swarm.dispatcher
         if step > version:
             raise NotYet(f"a share of step {step}; this node is at {version} still")
@@ -189,8 +199,11 @@ class ShareReceiver:
     async def _refused(
         self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
     ) -> tuple[dict[int, Verdict], bool]:
-        """Returns the refusals up to the first proven defect, and whether that is a token. Resumes
-        after a timeout."""
+        """Returns the refused episodes, and whether the defect is a token that failed its replay.
+
+        At the first proven defect, only that episode is returned. Verdicts are remembered, so a
+        call after a timeout continues where the last one stopped.
+        """
         step, checker = share.step, self._checker
         if self._verified[0] != (step, share.head):
             self._verified = ((step, share.head), {})
@@ -277,7 +290,7 @@ def unpack_groups(body: bytes | bytearray) -> list[int]:
 
 
 def _is_proven(verdict: Verdict) -> bool:
-    """Whether an honest dispatcher's check finds the defect too."""
+    """Returns whether an honest dispatcher's check finds the defect too."""
     return verdict.is_invalid and not verdict.is_borderline
 
 

@@ -21,6 +21,7 @@ from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.shell.interface import Expected
 
 POLL_S = 1.0
+"""The interval at which the assignment is told which learners are present."""
 TAKEN_S = 5.0
 """Members have this long to report what they accepted from a previous dispatcher."""
 

@@ -13,6 +13,8 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 
 class SwarmView:
+    """Answers the dispatcher's questions about the core's state, and posts events to the core."""
+
     def __init__(self, shell: NodeShell) -> None:
         assert isinstance(shell.node.state, QuorumState)
         self._shell = shell
@@ -43,9 +45,11 @@ class SwarmView:
         return peer if member is None or self._may_share_lineage(member) else None
 
     def may_dispatch(self, peer: PeerId) -> bool:
-        """Whether the peer is elected in our attempt or a nearby one. Members that timed out at
-        different moments disagree about the attempt; any such share will do, since it is
-        verified."""
+        """Returns whether the peer is elected in our current attempt, or in a nearby one.
+
+        Members that timed out at different moments disagree about the attempt. A share from any of
+        these dispatchers is acceptable, since it is verified.
+        """
         state, register = self._state, self._register
         elected, term, attempt = state.synchronizer_of(register)
         member = state.membership.members.get(peer)
@@ -82,7 +86,10 @@ class SwarmView:
         return learners
 
     def _may_share_lineage(self, member: Member) -> bool:
-        """False for another state of our version, whose honest turns would fail our checks."""
+        """Returns False if the member has a different state at our version.
+
+        Even its honest turns would then fail our checks.
+        """
         head = member.heartbeat.heads[0] if member.heartbeat else None
         chain = self._register.chain
         if head is None or chain is None or head.version != chain.version:
@@ -102,4 +109,5 @@ class SwarmView:
         self._shell.post(events.CodeFailed(reason))
 
     def note(self, text: str) -> None:
+        """Shows a message among the node's events."""
         self._shell.tell(text)

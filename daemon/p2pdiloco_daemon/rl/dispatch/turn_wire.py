@@ -23,12 +23,15 @@ LOAD_PATH = "/v1/rollouts/load"
 TURNS_PATH = "/v1/rollouts/turns"
 
 FRAME_BYTES_MAX = HISTORY_BYTES_MAX + 1024
+"""The largest websocket message: one history or episode, and the other fields."""
 LOAD_BYTES_MAX = 1 << 20
 """The largest load report. It fits `HELD_MAX` turns of a few hundred bytes."""
 HEARTBEAT_S = 20.0
 """The ping interval. A peer that does not answer within half of it is disconnected."""
 WRITE_TIMEOUT_S = 30.0
+"""The timeout for sending one message."""
 CLOSE_TIMEOUT_S = 2.0
+"""The timeout for closing the websocket in an orderly way."""
 TRAFFIC_KIND = "rollouts"
 
 _Bytes = Annotated[bytes, Field(max_length=HISTORY_BYTES_MAX)]

@@ -1,5 +1,5 @@
 """Serves the model in training through OpenAI's API.
 
-`routes.py` turns `requests.py` into commands to the rollout worker, and its answers into
-`replies.py`.
+`routes.py` has the HTTP handlers. `requests.py` validates a request and turns it into commands for
+the rollout worker, and `replies.py` builds the response from the worker's answers.
 """

@@ -70,11 +70,12 @@ WITHOUT_EFFECT = frozenset(
 
 
 def is_neutral(name: str, value: object) -> bool:
+    """Returns whether a parameter with this value can be dropped without changing the answer."""
     return name in WITHOUT_EFFECT or value in NEUTRAL_VALUES.get(name, ())
 
 
 def refusal_of(name: str) -> str:
-    """Returns the message for a parameter that is unknown, or has another value than these."""
+    """Returns the error message for a parameter that is unknown, or whose value is not neutral."""
     if name not in NEUTRAL_VALUES:
         return f"{name}: this parameter is not supported; leave it out"
     return f"{name}: expected {json.dumps(NEUTRAL_VALUES[name][0])}, as no other value is supported"

@@ -14,10 +14,11 @@ from p2pdiloco_daemon.rl.worker.messages import Echoed, Finished, Progressed
 from p2pdiloco_daemon.status.view import JsonObject
 
 CALL_ID_CHARACTERS = 9
-"""Ids come back in later requests, and Mistral's templates take no other length."""
+"""The length of a call's id. Ids come back in later requests, and Mistral's templates accept no
+other length."""
 
 _TOKEN_DEPTH = 5
-"""A token's entry lies so deep in a document: `choices[i]["logprobs"]["content"][j]`."""
+"""The nesting depth of a token's entry in a response: `choices[i]["logprobs"]["content"][j]`."""
 
 Part = Echoed | Progressed
 
@@ -58,9 +59,12 @@ class Reply(ABC):
             self._parts = []
 
     def encoded(self) -> bytes:
-        """Returns the response as JSON. With many log-probabilities that takes seconds, during
-        which other threads can run. A chat's entries are made one at a time, because the garbage
-        collector would stop all threads to go through millions of them."""
+        """Returns the whole response as JSON.
+
+        With many log-probabilities this takes seconds, during which other threads can run. A chat's
+        entries are created one at a time, because the garbage collector would stop all threads to
+        scan millions of them.
+        """
         choices = [self._choice(index, *ended) for index, ended in enumerate(self._ended)]
         document = self._head | {"choices": choices, "usage": self._usage()}
         return _json_in_pieces(document, _TOKEN_DEPTH).encode()
@@ -103,6 +107,8 @@ class Reply(ABC):
 
 
 class CompletionReply(Reply):
+    """A response of `/v1/completions`."""
+
     def __init__(self, body: CompletionRequest, model: str, seed: int) -> None:
         super().__init__(body, model, seed, "cmpl", "text_completion")
         self._with_logprobs = body.logprobs is not None
@@ -125,6 +131,8 @@ class CompletionReply(Reply):
 
 
 class ChatReply(Reply):
+    """A response of `/v1/chat/completions`."""
+
     def __init__(self, body: ChatRequest, model: str, seed: int) -> None:
         kind = "chat.completion.chunk" if body.stream else "chat.completion"
         super().__init__(body, model, seed, "chatcmpl", kind)
@@ -158,8 +166,11 @@ class ChatReply(Reply):
 
 
 def _json_in_pieces(value: object, depth: int) -> str:
-    """Calls `json.dumps` for each value at this depth, because one call holds the interpreter's
-    lock to its end. The standard library's incremental encoder is several times slower."""
+    """Encodes JSON with a separate call of `json.dumps` for each value at this depth.
+
+    A single call would hold the GIL until its end, and the standard library's incremental encoder
+    is several times slower.
+    """
     if depth and isinstance(value, list | Iterator):
         return f"[{', '.join(_json_in_pieces(each, depth - 1) for each in value)}]"
     if depth and isinstance(value, dict):
@@ -184,7 +195,10 @@ def _spelled(parts: Sequence[Part]) -> Iterator[_Spelled]:
 
 
 def _top_logprobs(token: _Spelled) -> dict[str, float] | None:
-    """Returns the likeliest tokens and the text's own. Of two with one text, the likelier stays."""
+    """Returns the log-probabilities of the token and its alternatives, keyed by text.
+
+    If two tokens have the same text, the likelier one is kept.
+    """
     if token.logprob is None:
         return None
     by_text: dict[str, float] = {}

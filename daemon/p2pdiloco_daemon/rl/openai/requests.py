@@ -25,17 +25,22 @@ from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
 CHOICES_MAX = 128
 """Prompts times `n`. It is OpenAI's limit for `n`, and half of what an idle worker can queue."""
 STOPS_MAX = 64
-"""Benchmarks of code have up to some twenty. Each is looked for after every token."""
+"""The most stop strings, each of which is searched after every token. Code benchmarks use up to
+about twenty."""
 TOKENS_MAX = 1 << 20
+"""The largest token limit that a request may give."""
 LOGPROBS_MAX = 1 << 20
 """The log-probabilities of one response, alternatives included: up to some 100 MB of JSON."""
 QUESTION_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
-"""A question and its few numbers make one message to the worker."""
+"""The largest request for one choice, which must fit into one message to the worker with a few
+numbers."""
 CHAT_TOKENS = 1024
 """The default limit of a chat's answer."""
 TEMPERATURE_MIN = 0.001
+"""The lowest temperature above 0. Dividing logits by a tiny temperature would give infinity."""
 TEMPLATE_ARGUMENTS_CHARACTERS_MAX = 8192
-"""Of `chat_template_kwargs` as JSON. Most are switches, and the longest are instructions."""
+"""The longest `chat_template_kwargs`, as JSON. Most values are switches, and the longest are
+instructions."""
 
 TokenIds = list[Annotated[int, Field(ge=0, lt=1 << 31)]]
 StopText = Annotated[str, Field(min_length=1, max_length=256)]
@@ -44,7 +49,10 @@ AlternativeCount = Annotated[int, Field(ge=0, le=20)]
 
 
 class _Object(BaseModel):
-    """Clients send back what they got, so unknown keys inside a request are dropped."""
+    """An object inside a request.
+
+    Unknown keys are dropped, since clients send back what they have received.
+    """
 
     model_config = ConfigDict(strict=True, allow_inf_nan=False)
 
@@ -61,6 +69,8 @@ class _JsonSchema(_Object):
 
 
 class _ResponseFormat(_Object):
+    """A request's `response_format`."""
+
     type: Literal["text", "json_object", "json_schema"]
     json_schema: _JsonSchema | None = None
     inline: dict[str, JsonValue] | None = Field(default=None, alias="schema")
@@ -73,7 +83,7 @@ class _ResponseFormat(_Object):
         return self
 
     def enforced(self) -> str:
-        """Returns the answer's schema as JSON; empty for a text."""
+        """Returns the answer's required schema as JSON, or an empty string for plain text."""
         if self.type == "text":
             return ""
         schema = self.json_schema.given if self.json_schema else self.inline
@@ -134,8 +144,10 @@ class GenerationRequest(_Object):
 
     @classmethod
     def explain(cls, error: ValidationError) -> tuple[str, str | None]:
-        """Returns the first error and its parameter. A union, with an error per member, is
-        described instead."""
+        """Returns a message for the first validation error, and the name of its parameter.
+
+        A union type gives one error per member, so its field's description is reported instead.
+        """
         first = error.errors(include_url=False, include_input=False)[0]
         message = first["msg"].removeprefix("Value error, ")
         if not first["loc"]:
@@ -165,10 +177,11 @@ class GenerationRequest(_Object):
         return _fitted([replace(each, trajectory=name) for each in prompted for name in names])
 
     def _prompted(self, common: Question) -> list[Question]:
+        """Returns one question for each prompt, based on the `common` parameters."""
         raise NotImplementedError
 
     def _require_answerable(self) -> None:
-        """Raises ValueError for a request that asks for ranking, or for more than is bounded."""
+        """Raises ValueError if the request asks for ranked choices, or exceeds a size limit."""
         if self.best_of not in (1, self.n):
             raise ValueError("best_of: expected 1 or n, as choices are not ranked")
         questions = self.questions(seed=0)
@@ -188,6 +201,8 @@ class GenerationRequest(_Object):
 
 
 class CompletionRequest(GenerationRequest):
+    """The body of a request to `/v1/completions`."""
+
     prompt: str | TokenIds | list[str] | list[TokenIds] = Field(
         description="a text, or token ids of 0 and more, or a list of either"
     )
@@ -199,7 +214,7 @@ class CompletionRequest(GenerationRequest):
     @field_validator("logprobs", mode="before")
     @classmethod
     def _as_count(cls, logprobs: object) -> object:
-        """Reads the switch that chats have under this name."""
+        """Accepts a boolean too, which is what chat requests send under this name."""
         if isinstance(logprobs, bool):
             return 0 if logprobs else None
         return logprobs
@@ -259,6 +274,8 @@ class _ToolCall(_Object):
 
 
 class _Message(_Object):
+    """A message of a chat, converted to the form that chat templates expect."""
+
     role: Literal["system", "user", "assistant", "tool"]
     content: str = ""
     name: str | None = None
@@ -294,6 +311,8 @@ class _Tool(_Object):
 
 
 class ChatRequest(GenerationRequest):
+    """The body of a request to `/v1/chat/completions`."""
+
     messages: list[_Message] = Field(min_length=1)
     max_completion_tokens: TokenCount | None = None
     max_tokens: TokenCount | None = None
@@ -333,7 +352,7 @@ class ChatRequest(GenerationRequest):
 
     @property
     def _forced(self) -> str | None:
-        """The function that must be called; empty for any."""
+        """The function that must be called: its name, "" for any, or None if none must be."""
         if isinstance(self.tool_choice, _Tool):
             return self.tool_choice.function.name
         return "" if self.tool_choice == "required" else None
@@ -360,8 +379,10 @@ class ChatRequest(GenerationRequest):
 
 
 def _fitted(questions: list[Question]) -> list[Question]:
-    """Lowers a limit that may be lowered, so that the response has room for its log-probabilities.
-    The questions are those of one request."""
+    """Lowers the token limit of one request's questions, if they allow that (`fits`).
+
+    The new limit keeps the response within `LOGPROBS_MAX`.
+    """
     first = questions[0]
     if not (first.fits and first.spells_tokens):
         return questions

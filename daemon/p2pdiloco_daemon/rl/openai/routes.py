@@ -44,7 +44,8 @@ READ_TIMEOUT_S = 30.0
 WRITE_TIMEOUT_S = 10.0
 """A client that reads nothing for this long is disconnected."""
 FORWARD_TIMEOUT = aiohttp.ClientTimeout(sock_connect=10.0, sock_read=3600.0)
-"""An answer that is not streamed is silent until it is whole."""
+"""The timeouts of a forwarded request. An answer that is not streamed sends nothing until it is
+complete."""
 
 _STARTING = "the node is starting; ask again in some seconds"
 _NO_NODE = "this machine's node is starting or paused, or has ended"
@@ -64,7 +65,7 @@ class ClientGone(Exception):
 
 
 class Completions:
-    """The handler of all of `api_routes`, on the page's port and over the swarm's transport."""
+    """Handles all routes of `api_routes`, both on the status page's port and for peers."""
 
     def __init__(self, *, expects_worker: bool = True) -> None:
         self.rollouts: Rollouts | None = None
@@ -125,7 +126,7 @@ class Completions:
 
 
 async def forward(node_url: Callable[[], str | None], request: web.Request) -> web.StreamResponse:
-    """Has the node with this status page answer, so that the bootstrap peer loads no model."""
+    """Forwards a request to the node at `node_url`, so that the bootstrap peer loads no model."""
     return await _or_error(request, _forward(request, node_url()))
 
 
@@ -199,7 +200,7 @@ async def _body(request: web.Request) -> bytes:
 async def _stream(
     request: web.Request, reply: Reply, begun: Sequence[tuple[Part | Finished, Answer]]
 ) -> web.StreamResponse:
-    """The choices are generated together, and sent one after the other."""
+    """Sends the reply as server-sent events. Choices are generated together, but sent in order."""
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
     await response.prepare(request)
     try:

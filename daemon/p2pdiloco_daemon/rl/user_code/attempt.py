@@ -1,6 +1,6 @@
-"""One trajectory as the user's code sees it.
+"""Runs one trajectory (an *attempt*) in the user's code, inside the child process.
 
-Values are JSON, as they cross the channel.
+All values are JSON, because they cross the channel to the parent.
 """
 
 import math
@@ -19,14 +19,17 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class TrainerState:
-    """The part of transformers' class on which all nodes agree."""
+    """The part of transformers' `TrainerState` on which all nodes agree."""
 
     global_step: int
 
 
 class Attempt:
-    """One trajectory in the user's code. `step` and `finish` return {"reply": text or messages} or
-    {"reward": number}, the latter with each source's own, as text because JSON has no NaN."""
+    """One trajectory in the user's code.
+
+    `step` and `finish` return {"reply": text or messages} or {"reward": number}. A reward may come
+    with "rewards", the score from each source. Those are text, because JSON has no NaN.
+    """
 
     def __init__(self, code: UserCode, row: Json, global_step: int) -> None:
         self._code = code
@@ -42,6 +45,7 @@ class Attempt:
         self.prompt: str | list[Json] = self._reset() if code.factory else row["prompt"]
 
     def step(self, text: str, message: Json, tokens: list[int]) -> Json:
+        """Takes one answer, and passes it to its tools, to the environment, or to the rewards."""
         self._messages.append(message)
         self._last_text = text
         self._tokens += tokens
@@ -57,6 +61,7 @@ class Attempt:
         return self.finish() if is_done else self._reply(_words(observation, self._step))
 
     def finish(self) -> Json:
+        """Calls the reward functions, and returns the weighted sum of all rewards."""
         code, of_steps = self._code, math.fsum(self._rewards)
         scores = [
             self._add(_only(code.offer(function, self.batch()), function), weight, function)
@@ -71,7 +76,7 @@ class Attempt:
         return {"reward": math.fsum(self._rewards), **shown}
 
     def batch(self) -> Json:
-        """The keywords of a reward function, for a batch of one."""
+        """Returns the keyword arguments of a reward function, for a batch of one answer."""
         messages = _as_in_trl(self._messages) if self._code.follows_script else self._messages
         completion = self._last_text if isinstance(self.prompt, str) else messages
         values = {name: value for name, value in self._row.items() if name != "prompt"}
@@ -103,8 +108,10 @@ class Attempt:
         return [*prompt[:-1], {**prompt[-1], "content": prompt[-1]["content"] + words}]
 
     def _use_tool(self, call: Json) -> Json:
-        """Runs a tool call. As in TRL, the policy reads an error, since that is usually its own
-        fault."""
+        """Runs a tool call, and returns the result as a message.
+
+        As in TRL, an error is shown to the policy, since it is usually the policy's own fault.
+        """
         name, arguments = call["function"]["name"], call["function"]["arguments"]
         try:
             if name not in self._tools:
@@ -124,6 +131,7 @@ class Attempt:
         return {"reply": words}
 
     def _add(self, reward: Any, weight: float, source: Function) -> float:
+        """Validates and records a weighted reward. Returns it unweighted, or NaN if it is None."""
         if reward is None:
             return math.nan
         is_number = hasattr(reward, "__float__") and getattr(reward, "ndim", 0) == 0
@@ -134,7 +142,7 @@ class Attempt:
 
 
 def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
-    """Yields the functions that reward these answers otherwise when they get all at once."""
+    """Yields the names of the reward functions that score differently when given all answers."""
     attempts = [Attempt(code, row, 0) for _ in answers]
     for attempt, answer in zip(attempts, answers, strict=True):
         attempt.step(**answer)
@@ -152,7 +160,7 @@ def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
 
 
 def _lacks_package(error: Exception) -> bool:
-    """Whether an import has failed in a file, and not in code of the policy that a tool runs."""
+    """Returns whether an import has failed in a file, rather than in code that the policy wrote."""
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     return isinstance(error, ImportError) and not frame.f_code.co_filename.startswith("<")
 
@@ -170,6 +178,7 @@ def _as_in_trl(messages: list[Json]) -> list[Json]:
 
 
 def _only(rewards: Any, source: Function) -> Any:
+    """Returns the single reward from a batch of one, or raises `Misuse`."""
     if hasattr(rewards, "__iter__") and not isinstance(rewards, str | dict):
         rewards = list(rewards)
         if len(rewards) == 1:
@@ -178,6 +187,7 @@ def _only(rewards: Any, source: Function) -> Any:
 
 
 def _words(observation: object, source: Function) -> str | list[Json]:
+    """Returns an observation that is text or a list of messages, or raises `Misuse`."""
     if isinstance(observation, str):
         return observation
     if isinstance(observation, list) and observation and all(map(_is_message, observation)):

@@ -1,8 +1,8 @@
-"""The only process that runs a task's code.
+"""The child process that runs a task's code. No other process runs that code.
 
-Arguments: CHANNEL_FD TRACE_FD MEMORY_MB. It answers each line of JSON with one. When its time is up
-or it crashes, it writes its stack to TRACE_FD and dies. The timer needs neither the GIL nor a
-living parent.
+Its arguments are `CHANNEL_FD TRACE_FD MEMORY_MB`. It answers each line of JSON on the channel with
+one line. When its time is up or it crashes, it writes its stack to TRACE_FD and dies. The timer
+needs neither the GIL nor a living parent.
 """
 
 import faulthandler
@@ -113,7 +113,11 @@ def _load(path: str, digest: str) -> tuple[ModuleType, Script]:
 
 
 def _describe(code: UserCode, module: ModuleType, script: Script) -> Json:
-    """The `reply` says in words what is used, and in a second line what seems to be left out."""
+    """Describes the code's rewards, environment and tools.
+
+    The first line of `reply` says what the run uses, and the second lists functions that seem to be
+    forgotten.
+    """
     environment = code.factory() if code.factory else None
     rewards = [*code.reward_funcs, code.step_of(environment)]
     rewards.append(getattr(environment, "get_reward", None))

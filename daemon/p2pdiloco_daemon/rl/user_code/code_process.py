@@ -1,6 +1,7 @@
 """Starts, calls and restarts the process that runs a task's code.
 
-Its limits contain mistakes. They are no sandbox: the code can do whatever the user can.
+The limits on time and memory guard against mistakes. They are not a sandbox: the code can do
+whatever the user can.
 """
 
 import json
@@ -28,11 +29,11 @@ from p2pdiloco.tasks.rl.environments import EnvironmentFailed
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
 
 LOAD_S = 90.0
-"""The time for the file's imports. Those of TRL take most of it on a busy machine."""
+"""The timeout for loading the file. On a busy machine, importing TRL takes most of this time."""
 GRACE_S = 2.0
 """The process ends itself when its time is up, and is killed this much later."""
 REPLY_BYTES_MAX = 1 << 20
-"""The longest trajectory holds less text."""
+"""The largest reply, which exceeds the text of the longest trajectory."""
 _READ_BYTES = 1 << 16
 _KEPT_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 
@@ -145,8 +146,10 @@ class _Child:
             self._resources = stack.pop_all()
 
     def is_idle(self) -> bool:
-        """Whether the process is alive and silent. Its death or unasked output makes the channel
-        readable."""
+        """Returns whether the process is alive and silent.
+
+        Its death or unasked output makes the channel readable.
+        """
         poll = select.poll()
         with suppress(ValueError):  # it has just been closed
             poll.register(self._channel, select.POLLIN)
@@ -184,7 +187,7 @@ class _Child:
         return f"its process ended ({how})"
 
     def last_line(self) -> int | None:
-        """The line of the file at which the process died, if it could tell."""
+        """Returns the line of the code at which the process died, if its stack trace shows one."""
         with suppress(OSError, ValueError):
             trace = os.pread(self._trace.fileno(), _READ_BYTES, 0).decode(errors="replace")
             ending = re.escape(f"{self._path.parent.name}/{self._path.name}")
@@ -216,8 +219,11 @@ def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.
 
 
 def _environment(home: str) -> dict[str, str]:
-    """Returns the child's environment: what finds packages, and fixed values where machines would
-    disagree."""
+    """Returns the child's environment variables.
+
+    It inherits only those that locate packages, and gets fixed values where machines would
+    otherwise disagree.
+    """
     kept = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
     paths = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     return kept | {

@@ -1,4 +1,4 @@
-"""A member's consent to run a task's code, per digest and node directory."""
+"""Asks a member for consent to run a task's code, and remembers it in the node's directory."""
 
 import asyncio
 import errno
@@ -15,7 +15,11 @@ _ANSWER_BYTES = 1024
 
 
 async def require_consent(directory: Path, code: Path, digest: str, allowed: str | None) -> None:
-    """Returns once the member has agreed: before, by the prefix `allowed`, or on the terminal."""
+    """Returns once the member has agreed to the code with this digest, or raises UserError.
+
+    Consent comes from an earlier record, from `allowed` (a prefix of the digest), or from a
+    question on the terminal.
+    """
     notice = (
         "this run rewards answers with Python code from its owner, which can do whatever you can "
         f"on this machine. It has not been started.\n  read it: {code}\n  SHA-256: {digest}"
@@ -48,8 +52,10 @@ def _write(record: Path, digest: str) -> None:
 
 
 def _has_terminal() -> bool:
-    """Whether there is a terminal that can be read. A background job would be stopped if it
-    read."""
+    """Returns whether there is a terminal that can be read.
+
+    A background job would be stopped if it read.
+    """
     with suppress(OSError):
         return os.isatty(2) and os.tcgetpgrp(0) == os.getpgrp()
     return False

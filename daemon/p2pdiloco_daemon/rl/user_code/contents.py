@@ -1,4 +1,4 @@
-"""A task's files beside its code, written by the owner and read by members.
+"""Reads and writes the files that accompany a task's code. The owner writes them for members.
 
     task/contents.json                 what the code offers
     task/training.jsonl, .index        the rows, and where each begins
@@ -24,7 +24,7 @@ TRAINING, HELD_OUT = "training", "held-out"
 
 HELD_OUT_ONE_IN = 10
 HELD_OUT_MAX = 1000
-"""Distinct tasks. They give the mean of rewards between 0 and 1 to within 0.016."""
+"""The most distinct held-out tasks. They give the mean of rewards in [0, 1] to within 0.016."""
 
 _OFFSET = struct.Struct("<Q")
 
@@ -49,8 +49,10 @@ def read_row(folder: Path, part: str, index: int) -> PromptRow:
 
 
 def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> Contents:
-    """Writes the rows, and returns `contents` updated with them. A task that occurs twice is in
-    only one part: without an environment the task is the prompt, and with one it is the whole row.
+    """Writes the rows, and returns `contents` with their columns and counts.
+
+    A task that occurs twice is never in both the training and the held-out part. Without an
+    environment, the prompt identifies a task. With one, the whole row does.
     """
     columns: dict[str, None] = {}
     split = _Split()
@@ -67,8 +69,7 @@ def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> C
 
 
 class _Split:
-    """Assigns tasks to training or held-out. The first is never held out, so that training has
-    one."""
+    """Decides which tasks are held out. The first never is, so that training has a task."""
 
     def __init__(self) -> None:
         self._first: int | None = None

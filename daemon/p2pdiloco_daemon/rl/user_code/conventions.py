@@ -23,8 +23,10 @@ class Misuse(Exception):
 
 
 class UserCode:
-    """The task that a user's module defines. Raises `Misuse` if it defines none. With its `script`,
-    what that passes to TRL's trainer takes the place of the module's names."""
+    """The task that a user's module defines. Raises `Misuse` if the module defines none.
+
+    If `script` is given, the arguments that it passes to TRL's trainer override the module's names.
+    """
 
     def __init__(self, module: ModuleType, script: Script | None = None) -> None:
         self.follows_script = script is not None
@@ -49,12 +51,14 @@ class UserCode:
             )
 
     def step_of(self, environment: object) -> Function | None:
-        """Returns the environment's `step`, if any. Under TRL's name for the class it is a tool, as
-        in TRL."""
+        """Returns the environment's `step` method, if it has one.
+
+        If the class is given as TRL's `environment_factory`, `step` is an ordinary tool, as in TRL.
+        """
         return None if self._follows_trl else getattr(environment, "step", None)
 
     def tools_of(self, environment: object) -> dict[str, Function]:
-        """The module's tools, and the other public methods of the environment."""
+        """Returns the module's tools, and the other public methods of the environment."""
         reserved = {"reset", "get_reward", *(["step"] if self.step_of(environment) else [])}
         methods = inspect.getmembers(type(environment), inspect.isfunction)
         names = [name for name, _ in methods if not name.startswith("_") and name not in reserved]
@@ -94,6 +98,7 @@ def takes_completions(value: Function) -> bool:
 
 
 def _passed_in(script: Script, names: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values that the script passes to TRL's trainer to define the task."""
     passed = {}
     for key in sorted({each.key for each in script.arguments}.intersection(FOLLOWED)):
         try:

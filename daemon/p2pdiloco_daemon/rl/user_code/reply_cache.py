@@ -1,8 +1,9 @@
 """Caches the replies of a task's code by dialogue history.
 
-Every turn replays its history in a new dialogue, and dialogues are abandoned without notice. So
-outcomes are remembered by the digest of their history, and the process keeps the attempts that were
-used last. A turn then costs one call. An attempt that was dropped is played again from its start.
+Every turn replays its history in a new dialogue, and dialogues are abandoned without notice.
+Replies are therefore cached by the digest of their history, and the process keeps the most recently
+used attempts. A turn then costs one call. An attempt that was dropped is played again from its
+start.
 """
 
 import json
@@ -17,7 +18,7 @@ from p2pdiloco.tasks.rl.environments import REWARD_MAX
 from p2pdiloco_daemon.rl.user_code.code_process import CodeProcess, Reply
 
 REMEMBERED_BYTES_MAX = 32 << 20
-"""The replies in a thousand trajectories of 8,000 tokens."""
+"""The size of the cache, which holds the replies in a thousand trajectories of 8,000 tokens."""
 _ENTRY_BYTES = 1000
 """Python's approximate overhead for a reply, beside its text."""
 
@@ -68,6 +69,7 @@ class ReplyCache:
             return self._play(history)
 
     def _play(self, history: History) -> Reply:
+        """Sends the process the requests of the history that none of its attempts has seen."""
         unseen = [history]
         while (before := unseen[-1].before) and before.key not in self._attempts:
             unseen.append(before)

@@ -13,14 +13,16 @@ class Unreadable(Exception):
 
 
 class Argument(NamedTuple):
+    """An argument that the script passes to TRL."""
+
     key: str
     value: ast.expr
     scope: ast.stmt
-    """The statement of the top level in which it is passed."""
+    """The top-level statement in which the argument is passed."""
 
 
 class Script:
-    """A file's syntax. Raises SyntaxError or ValueError if it is no Python."""
+    """The parsed source of a script. Raises SyntaxError or ValueError if it is not valid Python."""
 
     def __init__(self, source: bytes) -> None:
         tree = ast.parse(source)
@@ -31,7 +33,7 @@ class Script:
             for key, value in _passed_by(node)
         ]
         self.mentions = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
-        """The names that it uses, beyond defining or importing them."""
+        """The names that the script uses, other than by defining or importing them."""
 
     def value_of(self, key: str, names: Mapping[str, Any]) -> Any:
         """Evaluates an argument among the module's `names`. Raises `Unreadable`."""
@@ -55,7 +57,11 @@ def _passed_by(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
 
 
 def _evaluate(value: ast.expr, scope: ast.stmt, names: dict[str, Any]) -> Any:
-    """Of the names that `scope` sets, only imports and lists that never change are followed."""
+    """Evaluates an expression that occurs in the statement `scope`, or raises `Unreadable`.
+
+    A name that `scope` itself sets is resolved only if it is an import, or a list that never
+    changes.
+    """
     inside = list(ast.walk(value))
     for name in sorted({node.id for node in inside if isinstance(node, ast.Name)}):
         setters = [node for node in ast.walk(scope) if _name_set_by(node) == name]

@@ -1,6 +1,6 @@
-"""The `Task` of a run with its own code.
+"""The `Task` of a run that has its own code, as the daemon and the rollout worker see it.
 
-The caller must have consent to run that code.
+The caller must have the member's consent to run that code.
 """
 
 import logging
@@ -44,15 +44,18 @@ from p2pdiloco_daemon.workload.code_facts import Contents
 NO_REWARD = Failed("every reward is None")
 
 TOLD_AT_ONCE, TELL_EVERY_S = 5, 60.0
-"""After the first few failures, the log gets one in this time."""
+"""The first few failures are all logged, and after them at most one per interval."""
 
 logger = logging.getLogger(__name__)
 
 
 @contextmanager
 def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> Iterator[Task]:
-    """Yields the task of any RL run. With `held_out`, seeds pick the rows that training never
-    draws; a task without rows has only its seeds to tell them apart. Raises UserError."""
+    """Opens the task of any RL run, or raises UserError.
+
+    With `held_out`, seeds pick the rows that training never draws. In a task without rows, only the
+    seeds distinguish held-out tasks.
+    """
     if spec.code_digest is None:
         yield task_of(spec)
         return
@@ -84,7 +87,7 @@ def scratch_of(files: RunFiles) -> Path:
 
 
 def require_loadable(code: Code) -> None:
-    """Starts the run's code once, after removing what killed processes of it have left."""
+    """Removes the scratch files of earlier processes. Raises UserError unless the code starts."""
     shutil.rmtree(code.scratch, ignore_errors=True)
     try:
         with closing(CodeProcess(code)) as process:
@@ -97,10 +100,10 @@ def require_loadable(code: Code) -> None:
 
 
 class OwnTask:
-    """A task in the owner's code. It reads no file and starts no process before it is used. Seed s
-    has row s modulo their number.
+    """A task in the owner's code. It reads no file and starts no process before its first use.
 
-    `tell` gets the causes of failures, at a limited rate. `on_call` is a sign of life.
+    Seed s selects row s modulo the number of rows. `tell` receives the causes of failures, at a
+    limited rate. `on_call` is called before each wait for the code, as a sign of life.
     """
 
     def __init__(
@@ -164,7 +167,10 @@ class OwnTask:
 
     @property
     def _conventions(self) -> dict[str, bool]:
-        """Empty in earlier runs, since a request seeds the code's `random`."""
+        """The request's extra key for TRL's conventions.
+
+        Earlier runs must not get it, because a request's digest seeds the code's `random`.
+        """
         return {"follows_script": True} if self.contents.follows_script else {}
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
@@ -178,6 +184,8 @@ class OwnTask:
 
 
 class _FailureLog:
+    """Reports failures of the code, at a limited rate."""
+
     def __init__(self, tell: Callable[[str], None]) -> None:
         self._tell = tell
         self._count = 0
@@ -191,6 +199,8 @@ class _FailureLog:
 
 
 class _Dialogue:
+    """A `Dialogue` whose outcomes come from the owner's code."""
+
     def __init__(
         self,
         replies: ReplyCache,

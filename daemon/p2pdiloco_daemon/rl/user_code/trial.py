@@ -1,4 +1,4 @@
-"""Packs an RL task of the owner's own, and tries its code on made-up answers."""
+"""Packs an owner's RL task before the run is signed, and tests its code on made-up answers."""
 
 import ast
 from collections.abc import Iterator, Sequence
@@ -26,11 +26,13 @@ from p2pdiloco_daemon.workload.checks import DraftInputs
 from p2pdiloco_daemon.workload.code_facts import CodeFacts, Contents
 
 CODE_BYTES_MAX = 1 << 20
-"""Every member is asked to read it."""
+"""The largest code file. Every member is asked to read it."""
 SCHEMA_MEMORY_MB = 2048
-"""Making the schemas of tools imports transformers, which a member's process never does."""
+"""Extra memory for making the tools' schemas. That imports transformers, which a member's process
+never does."""
 TRIAL_ROWS, TRIAL_TURNS, TRIAL_COLUMNS = 4, 3, 3
-"""Few, since the code may take seconds for each answer."""
+"""The rows, turns per episode, and columns used as answers in the test. They are few, since the
+code may take seconds per answer."""
 TRIAL_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
 """An untrained policy writes such things. The row's own values are tried too."""
 PROMPTS_MEASURED = 64
@@ -64,7 +66,11 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
 
 
 def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
-    """Tries the code; UserError if it fails, or a second process disagrees in reverse order."""
+    """Tests the code on made-up answers, and returns what was found.
+
+    Raises UserError if the code fails, or if a second process gives different results for the same
+    answers in reverse order.
+    """
     rl, code = rl_of(spec), code_of(spec, files)
     try:
         with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_unheard)) as task:
@@ -152,6 +158,7 @@ def _passed_to_trl(code: Code) -> list[Argument]:
 
 
 def _unread(passed: Sequence[Argument], follows: bool) -> str:
+    """Returns the sentences of a warning about the arguments to TRL that the run ignores."""
     others = sorted({each.key for each in passed}.difference(FOLLOWED))
     words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
     task = ", ".join(f"{key}={ast.unparse(value)}" for key, value, _ in passed if key in FOLLOWED)
@@ -159,7 +166,7 @@ def _unread(passed: Sequence[Argument], follows: bool) -> str:
 
 
 def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
-    """Yields the ways in which this code is given something else than TRL would give it."""
+    """Yields the ways in which this code gets other inputs than TRL would give it."""
     first, source = cases[0][0], code.path.read_bytes()
     if names := task.comparing(first, [answer for seed, answer in cases if seed == first]):
         yield f"{', '.join(names)} gets one completion at a time, and cannot compare a group's"
@@ -206,11 +213,12 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
 
 
 def _spread(num_rows: int, count: int) -> Sequence[int]:
-    """Seeds from all over the rows."""
+    """Returns up to `count` seeds that are spread evenly over the rows."""
     return range(0, num_rows, -(-num_rows // count)) if num_rows else range(count)
 
 
 def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
+    """Yields the test cases: fixed answers, each row's own values, and calls of each tool."""
     seeds = _spread(task.contents.num_training_rows, TRIAL_ROWS)
     for seed in seeds:
         row = task.row_of(seed)
@@ -273,4 +281,4 @@ def _shown(completion: Completion) -> str:
 
 
 def _unheard(_cause: str) -> None:
-    """Ignores a report, since the first failure ends the trial with its cause."""
+    """Ignores a report, since the first failure ends the test with its cause."""

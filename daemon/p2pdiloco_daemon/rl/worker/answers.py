@@ -27,10 +27,12 @@ from p2pdiloco_daemon.rl.worker.messages import (
 from p2pdiloco_daemon.system.processes.channel import is_too_large
 
 SLICE_TOKENS = 1024
-"""A generous limit reserves no more cache than a chat's default does. Shorter slices would make
-usual answers wait twice, and compute their prompts again."""
+"""Cache is reserved for this many answer tokens at a time, which is a chat's default limit.
+
+Shorter slices would make ordinary answers queue twice, and compute their prompts again.
+"""
 _REASON_CHARACTERS_MAX = 2000
-"""The cause of a refusal may quote the request."""
+"""A refusal's reason is cut to this length, since it may quote the request."""
 
 
 class _Unanswerable(Exception):
@@ -38,8 +40,11 @@ class _Unanswerable(Exception):
 
 
 def context_length(engine: Backend, trained_length: int, *, has_turns: bool) -> int:
-    """Returns the most tokens of a prompt and its answer. All rows of the cache are as long as the
-    longest, so a request that is longer than the turns of an RL run would hold them up."""
+    """Returns the longest allowed prompt and answer together.
+
+    In an RL run, that is the training length. All rows of the cache are as long as the longest, so
+    a longer request would hold up the run's turns.
+    """
     return min(engine.length_max, trained_length) if has_turns else engine.length_max
 
 
@@ -52,11 +57,12 @@ class _Answer:
     completion: OpenCompletion
     constraint: JsonConstraint | None
     echo: Echo | None = None
-    """Made with the first scores, since spelling a long prompt takes time."""
+    """The prompt's echo. It is created with the first scores, since decoding a long prompt takes
+    time."""
 
 
 class Answers:
-    """Answers `Submit`."""
+    """Runs `Submit` commands on the engine, and sends their answers to the daemon."""
 
     def __init__(
         self,
@@ -67,8 +73,11 @@ class Answers:
         *,
         has_turns: bool = False,
     ) -> None:
-        """`trained_length` is the sequence length of training. The worker's memory is planned for a
-        float64 pass over so many tokens, so longer requests do without the tie-breaker."""
+        """Creates the handler. `trained_length` is the sequence length of training.
+
+        The worker's memory is planned for a float64 pass of that length, so longer requests do not
+        use the tie-breaker.
+        """
         self._engine = engine
         self._detokenizer = detokenizer
         self._post = post
@@ -154,8 +163,11 @@ class Answers:
         return limit
 
     def _constraint_of(self, command: Submit, prompt: Prompt) -> JsonConstraint | None:
-        """A response format is enforced or refused. A tool's schema only describes its arguments,
-        so where it cannot be enforced the model writes them freely, as in any other call."""
+        """Returns the constraint for a request's response format or forced tool call, if any.
+
+        A response format that cannot be enforced is refused. A tool's schema only describes its
+        arguments, so if it cannot be enforced, the model writes them freely, as in any other call.
+        """
         if command.schema:
             return self._constraint(command.schema)
         if prompt.arguments_schema and self._engine.takes_constraints:

@@ -25,17 +25,17 @@ class ChatTools:
     format: ToolFormat
     tools: Sequence[JsonValue]
     begun: str = ""
-    """The start of a call that the prompt has made for the model."""
+    """The start of a forced call, which is already part of the prompt."""
     closing: str = ""
     """The rest of that call after its arguments, for an answer that ends with them."""
 
     def plain_part(self, text: str) -> str:
-        """The start of an unfinished answer that no call can take back."""
+        """Returns the start of an unfinished answer that cannot turn out to be part of a call."""
         mark = "" if self.begun else self.format.mark
         return text[: _before_partial(text.partition(mark)[0], [mark])].rstrip() if mark else ""
 
     def split(self, text: str) -> tuple[str, list[JsonValue]]:
-        """The content of a finished answer, and the functions that it calls."""
+        """Returns the content of a finished answer, and the functions that it calls."""
         message = self.format.message(self.begun + text, self.tools)
         calls = message.get("tool_calls")
         if self.closing and not calls:
@@ -48,6 +48,8 @@ class ChatTools:
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
+    """An encoded prompt, with what is needed to parse tool calls in its answer."""
+
     tokens: Sequence[int]
     calling: ChatTools | None = None
     arguments_schema: str = ""
@@ -78,7 +80,7 @@ class Detokenizer:
         return Prompt(array("i", command.prompt_tokens))
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """The text of tokens that follow others, without a last end token."""
+        """Returns the text of tokens that follow others, without a last end token."""
         return self.tokenizer.decode(tokens)
 
     def _encode(self, text: str) -> list[int]:
@@ -184,7 +186,7 @@ class OpenCompletion:
         return end - before, self._finish(text[: min(ends)])
 
     def _stable(self, text: str) -> str:
-        """The text without a partial character, a partial stop string or a possible call."""
+        """Returns the text without a partial character, partial stop string or possible call."""
         text = text.rstrip("\N{REPLACEMENT CHARACTER}")
         text = text[: _before_partial(text, self._stops)]
         return self._calling.plain_part(text) if self._calling else text
@@ -195,13 +197,14 @@ class OpenCompletion:
         return self._show(text)
 
     def _show(self, text: str) -> str:
+        """Returns the part of the text that has not been emitted yet, and marks it as emitted."""
         new = text[len(self._shown) :]
         self._shown += new
         return new
 
 
 def _arguments_schema(tools: Sequence[Mapping[str, Any]], name: str) -> str:
-    """Returns the schema of a function's arguments. One that lists parameters takes no others."""
+    """Returns the schema of a function's arguments. If it lists parameters, it allows no others."""
     functions = (tool["function"] for tool in tools)
     parameters = next(each["parameters"] for each in functions if each["name"] == name)
     implied = {"type": "object", "additionalProperties": not parameters.get("properties")}
@@ -209,6 +212,6 @@ def _arguments_schema(tools: Sequence[Mapping[str, Any]], name: str) -> str:
 
 
 def _before_partial(text: str, marks: Sequence[str]) -> int:
-    """The length of the text without an end that may grow into one of the marks."""
+    """Returns the length of the text, without any ending that could be the start of a mark."""
     starts = (mark[:length] for mark in marks for length in range(1, len(mark)))
     return len(text) - max((len(start) for start in starts if text.endswith(start)), default=0)

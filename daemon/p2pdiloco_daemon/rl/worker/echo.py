@@ -1,4 +1,4 @@
-"""Spells out a prompt token by token, for a request that wants it back with its likelihoods."""
+"""Implements `echo`, which returns a prompt token by token, with log-probabilities."""
 
 import json
 from array import array
@@ -23,7 +23,7 @@ class Echo:
     def __init__(
         self, detokenizer: Detokenizer, number: int, tokens: Sequence[int], text: str
     ) -> None:
-        """`text` is empty for a prompt that was given as tokens."""
+        """Splits the prompt into token texts. `text` is empty for a prompt given as tokens."""
         self._detokenizer = detokenizer
         self._number = number
         pieces = _pieces(detokenizer, tokens)

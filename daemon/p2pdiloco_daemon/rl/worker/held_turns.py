@@ -9,7 +9,7 @@ from p2pdiloco_daemon.rl.worker.interface import (
 )
 
 HELD_BYTES_MAX = 64 << 20
-"""This is about an hour of a small model's episodes. The oldest are evicted."""
+"""The limit on held results, about an hour of a small model's episodes. The oldest are evicted."""
 
 
 class HeldTurns:

@@ -34,7 +34,7 @@ class WorkerLoad:
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """A trajectory after a turn: the next turn is READY, or this one ENDED it."""
+    """A trajectory after a turn. Either its next turn is READY, or this turn has ENDED it."""
 
     held: Held
     num_reused: int

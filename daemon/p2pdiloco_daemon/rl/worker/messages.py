@@ -131,7 +131,7 @@ class Ready:
     chats: bool = False
     """Whether the model has a chat template."""
     plan: str = ""
-    """Its precision and cache, for the log."""
+    """A description of the worker's precision and cache, for the log."""
     length_max: int = 0
     """The most tokens of a prompt and its answer."""
 
@@ -203,7 +203,7 @@ class Transcribed:
     is_cut: bool
     num_turns: int
     texts: str
-    """JSON list: what was read and what was answered, in the first turn and the last ones."""
+    """A JSON list of alternating prompts and answers, from the first turn and the last few."""
 
 
 @dataclass(frozen=True, slots=True)

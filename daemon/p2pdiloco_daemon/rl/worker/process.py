@@ -79,9 +79,12 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 LOAD_PERIOD_S = 0.2
+"""The shortest time between two load reports while the engine is busy."""
 SPEEDS_PERIOD_S = 1.0
+"""The shortest time between two reports of the engine's speeds after steps."""
 IDLE_S = 1.0
-"""An idle worker looks so often whether its backend has work, as one whose server ended has."""
+"""An idle worker checks this often whether its backend has work. A backend reports the death of its
+server as work."""
 _SMOOTHING = 0.1
 """Weight of a new measurement."""
 NO_VERSION = -1
@@ -127,7 +130,7 @@ class WallClockRatio:
 
 
 class RolloutProcess:
-    """The main loop: commands, then a step."""
+    """The worker's main loop, which alternates between commands and engine steps."""
 
     def __init__(
         self,
@@ -140,7 +143,7 @@ class RolloutProcess:
         turns: Turns | None = None,
         clock: Clock = time.perf_counter,
     ) -> None:
-        """`length_max` is the sequence length of training. Only RL runs have `turns`."""
+        """Assembles the loop. `length_max` is the training length. Only RL runs have `turns`."""
         self._length_max = length_max
         self._control = control
         self._memory = memory
@@ -180,7 +183,7 @@ class RolloutProcess:
             self._with_room(self._turns.check_next)
 
     def _with_room(self, work: Callable[[], T]) -> T:
-        """Repeats the work with a smaller engine until it has the memory."""
+        """Runs `work`, and repeats it with a smaller engine whenever memory runs out."""
         while True:
             try:
                 return work()
@@ -309,6 +312,7 @@ def _receive_start(control: WorkerSocket) -> Start:
 
 
 def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProcess:
+    """Loads the model, assembles the process, and reports `Ready`."""
     quiet_libraries()
     torch.set_num_threads(start.threads)
     files = RunFiles.in_directory(Path(start.directory))
@@ -344,6 +348,7 @@ def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
 
 
 def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
+    """Starts vLLM if that was chosen and works here, and otherwise the built-in engine."""
     spec, wanted = task.spec, Preferences.model_validate_json(start.preferences)
     keep_kernels_in(Path(start.directory))
     if start.backend == VLLM:
@@ -376,7 +381,11 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
 
 
 def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: WorkerSocket) -> Backend:
-    """Only an RL run replays, so in any other the worker's own model stays in its file's pages."""
+    """Starts and tests vLLM.
+
+    Only an RL run needs the worker's own model, for replays. In other runs, that model stays mapped
+    from its file.
+    """
     spec = task.spec
     if reason := why_not_vllm(spec, wanted.precision):
         raise VllmFailed(reason)
@@ -406,7 +415,7 @@ def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: Worker
 def _plan(
     start: Start, spec: RunSpec, wanted: Preferences, backend: str
 ) -> tuple[Precision, Limits]:
-    """Also holds this process to the plan's memory."""
+    """Plans the worker's precision and cache, and limits this process to the planned memory."""
     device = measure_device(spec, start.device, start.threads)
     if device.traits.shares_host_memory:
         device = replace(device, free_bytes=min(device.free_bytes, start.budget_bytes))

@@ -21,12 +21,16 @@ from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode, Turn
 from p2pdiloco_daemon.system.processes.death import Death
 
 RATE_OVER_S = 10.0
+"""The window over which the token rate is averaged."""
 INSTALLS_KEPT = 4
+"""The most installs of weights that are remembered until pacing reads them."""
 TOKEN_BYTES = 4
 
 
 @dataclass
 class RolloutReport(view.Rollouts):
+    """The rollout worker's status, updated by its events."""
+
     completions: CompletionLog = field(default_factory=CompletionLog)
     installs: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=INSTALLS_KEPT)
@@ -38,7 +42,7 @@ class RolloutReport(view.Rollouts):
     _before_restart: Counter[str] = field(default_factory=Counter)
     """The totals when the worker last died; its own counts start from zero again."""
     _samples: deque[tuple[float, int]] = field(default_factory=deque)
-    """(when, tokens so far) of the last seconds."""
+    """The time and the total tokens of each recent load report."""
 
     def take(self, event: RolloutEvent, now: float) -> None:
         match event:
@@ -90,6 +94,8 @@ class RolloutReport(view.Rollouts):
 
 
 class RecentEpisodes:
+    """The transcripts of the latest episodes, for the status page."""
+
     def __init__(self) -> None:
         self.newest_first: deque[Episode] = deque(maxlen=EPISODES_MAX)
 

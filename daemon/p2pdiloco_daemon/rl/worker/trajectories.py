@@ -150,6 +150,7 @@ class LocalWorker(Worker):
         return found
 
     def _on_message(self, message: messages.Message) -> None:
+        """Handles a message from the process that concerns turns, checks or the policy version."""
         match message:
             case messages.TurnPlayed() | Checked() | RequestRefused() if (
                 message.id in self._waiting

@@ -14,9 +14,10 @@ from p2pdiloco_daemon.rl.worker.messages import Message, Transcribed, TurnPlayed
 PERIOD_S = 0.25
 """The shortest time between two transcripts. The page shows only a few."""
 PARTS_MAX = 8
-"""The prompt and first answer, and the last three exchanges."""
+"""The most texts in a transcript: the prompt, the first answer, and the last three exchanges."""
 PART_CHARACTERS_MAX = 500
-"""All transcripts on the page then take at most 32,000 characters."""
+"""The longest text in a transcript. All transcripts on the page then take at most 32,000
+characters."""
 
 Decode = Callable[[Sequence[int]], str]
 
@@ -40,6 +41,7 @@ class Transcriber:
 
 
 def transcribe(episode: Episode, decode: Decode) -> Transcribed:
+    """Returns a shortened transcript of the episode's first turn and its last few."""
     edges = [0, *(edge for answer in episode.answers for edge in (answer.start, answer.end))]
     spans = list(pairwise(edges))
     shown = spans[:2] + spans[2:][2 - PARTS_MAX :]

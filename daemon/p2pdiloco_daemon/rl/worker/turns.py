@@ -51,7 +51,10 @@ class Turns:
         return bool(self._checks)
 
     def submit(self, command: Play | Check) -> None:
-        """Checks are queued, and run one per engine step so that they do not stall generation."""
+        """Starts a turn, or queues a check.
+
+        One check runs per engine step, so that checks do not stall generation.
+        """
         if isinstance(command, Check):
             self._checks.append(command)
             return
@@ -71,6 +74,7 @@ class Turns:
             self._player.withdraw(number)
 
     def policy_changed(self) -> None:
+        """Refuses the turns in progress, and adopts the rules of the new version's step."""
         version = self._engine.version
         if self._player is not None:
             for number in self._player.withdraw_all():

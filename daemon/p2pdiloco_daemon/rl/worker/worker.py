@@ -1,4 +1,4 @@
-"""Supervises the rollout process, updates its policy, relays completions.
+"""Supervises the rollout process, updates its policy, and relays its completions.
 
 The process is restarted when it dies or hangs, for example in an environment that never returns.
 Pending requests then fail, and are not retried. Turns of RL runs are in `trajectories`.
@@ -48,23 +48,25 @@ from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S, Activity
 ANSWERS_MAX = 256
 """Completions that may run or wait. Evaluation programs send several batches of prompts at once."""
 QUESTIONS_BYTES_MAX = 1 << 24
-"""The size of all their prompts: some four million tokens."""
+"""The limit on the total size of their prompts, which is about four million tokens."""
 
 REFRESH_S = 5.0
 """The shortest time between policy updates, each of which clears the KV cache."""
 REFRESH_SHARE_MAX = 0.05
-"""The fraction of time that updates of all weights may take. An adapter's is slow only when the
-machine stalls, so it earns no longer pause."""
+"""The largest fraction of time that updates of all weights may take.
+
+It does not apply to adapters, whose updates are slow only when the machine stalls.
+"""
 POLL_S = 0.5
 """The interval between checks for a newer policy."""
 RL_POLL_S = 0.1
 """An RL run generates nothing until the newest policy is installed, so it checks more often."""
 
 VLLM_DEATHS_MAX = 3
-"""After so many crashes or hangs of a worker with vLLM, the built-in engine takes over."""
+"""After this many crashes or hangs of a worker with vLLM, the built-in engine takes over."""
 
 STOP_ASKED_S = 1.0
-"""The time allowed for the current step before SIGTERM."""
+"""The time that the process gets to finish its current step, before SIGTERM."""
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +80,10 @@ class Policy:
     values: Sequence[Vector]
 
     def is_same(self, other: "Policy") -> bool:
-        """Whether both hold the same weights. Vectors are never changed, so identity decides."""
+        """Returns whether both hold the same weights.
+
+        Vectors are never changed, so identity decides.
+        """
         return all(a is b for a, b in zip(self.values, other.values, strict=True))
 
 
@@ -170,7 +175,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._num_crashes = 0
 
     def rest(self, reason: str, seconds: float) -> None:
-        """Ends the process for this reason. Its successor gets no policy for so long."""
+        """Ends the process for this reason, and gives its successor no policy for `seconds`."""
         self._rests_until = asyncio.get_running_loop().time() + seconds
         self._invalidate()
         if self._child:

@@ -1,7 +1,7 @@
 """The worker's side of the grammar process: constraints for the engine, and the process itself.
 
-The process starts with the first schema. When a schema ends it, the next question starts another,
-and the other answers go on there.
+The process starts when the first schema arrives. If a schema kills it, the next query starts a new
+process, in which the other answers continue.
 """
 
 import signal
@@ -28,11 +28,12 @@ ANSWER_S = 2.0
 """The processor time that a schema may take for an answer, during which the worker stands still.
 A usual schema is compiled in a few milliseconds."""
 TOKEN_S = 0.05
-"""Each token of the answer adds so much to that. A usual mask takes less than a millisecond."""
+"""Each token of the answer adds this much to the limit. A mask usually takes less than a
+millisecond."""
 REPLY_S = 60.0
 """The deadline of the process's start and of its replies, which allows for a busy machine."""
 COSTLY_SCHEMAS_KEPT = 8
-"""So many schemas that have ended the process are refused at once when they come again."""
+"""How many schemas that have killed the process are remembered, and refused at once."""
 
 _MODULE = "p2pdiloco_daemon.rl.worker.grammar.matchers"
 _TOO_COSTLY = "it takes too much time or memory; simplify its patterns and references"
@@ -45,8 +46,10 @@ class Grammars:
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, end_tokens: Collection[int], vocabulary: int
     ) -> None:
-        """`vocabulary` is the number of the model's logits, which may differ from the
-        tokenizer's size."""
+        """Starts no process yet.
+
+        `vocabulary` is the number of logits, which may differ from the tokenizer's size.
+        """
         self.vocabulary = vocabulary
         self._tokenizer = tokenizer
         self._end_tokens = sorted(end_tokens)
@@ -114,8 +117,10 @@ class Grammars:
 
 
 class JsonConstraint:
-    """A `Constraint` of one answer. Once it has a `failure` it allows every token, and its request
-    must be cancelled."""
+    """The JSON `Constraint` of one answer.
+
+    Once it has a `failure`, it allows every token, and its request must be cancelled.
+    """
 
     def __init__(self, grammars: Grammars, number: int, schema: str) -> None:
         self.failure = ""
@@ -137,7 +142,7 @@ class JsonConstraint:
         return torch.from_numpy(np.pad(bits, (0, vocabulary - len(bits))).astype(bool))
 
     def release(self) -> None:
-        """Frees its matcher. A later call of `allowed` makes another."""
+        """Frees the answer's matcher. A later call of `allowed` creates a new one."""
         self._grammars.forget(self._number)
 
 
@@ -170,8 +175,10 @@ class _Process:
         return self._child.poll() is not None
 
     def was_killed(self) -> bool:
-        """Waits for its end, and returns whether that came from outside. Its own limits end it
-        with other signals."""
+        """Waits for the process to end, and returns whether it was killed from outside.
+
+        Its own limits end it with signals other than SIGKILL.
+        """
         with suppress(subprocess.TimeoutExpired):
             self._child.wait(REPLY_S)
         return self._child.returncode == -signal.SIGKILL

@@ -25,6 +25,7 @@ MEMORY_BYTES_MAX = 1 << 29
 WHITESPACE = r"[\x20\x0A\x0D\x09]{1,40}"
 """This allows any usual indentation. Without a bound, a small model may write blanks for ever."""
 ERROR_CHARACTERS_MAX = 300
+"""Errors of llguidance are cut to this length."""
 
 
 class Matchers:
@@ -97,7 +98,7 @@ def _serve(control: socket.socket, matchers: Matchers) -> None:
 
 
 def _limit_memory() -> None:
-    """Only Linux enforces such a limit. Elsewhere the limit of time bounds the memory too."""
+    """Limits the process's memory on Linux. Elsewhere only the time limit bounds it."""
     if sys.platform == "linux":
         _soft, hard = resource.getrlimit(resource.RLIMIT_AS)
         wanted = psutil.Process().memory_info().vms + MEMORY_BYTES_MAX

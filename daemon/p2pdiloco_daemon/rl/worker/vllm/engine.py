@@ -1,9 +1,10 @@
-"""`Backend` over a vLLM server: one streamed completion for each running request.
+"""A `Backend` that uses a vLLM server, with one streamed completion per running request.
 
-vLLM batches, caches and drafts by itself, so a step only collects what has arrived. The event loop
-runs during calls alone. New weights interrupt the completions, which continue as new ones.
+vLLM batches, caches and drafts by itself, so a step only collects the tokens that have arrived. The
+backend's event loop runs only during its calls. New weights interrupt the completions, which then
+continue as new completions.
 
-The server gives no whole logits, so replays use the worker's own model.
+The server does not return full logits, so replays use the worker's own model.
 """
 
 import asyncio
@@ -33,9 +34,10 @@ from p2pdiloco.rollout.verify import NoTieBreaker, logits_in_chunks
 from p2pdiloco_daemon.rl.worker.vllm.server import Server, VllmFailed
 
 STEP_S_MAX = 0.05
-"""How long a step waits for tokens, and so the worker's commands for it."""
+"""The longest time that a step waits for tokens. The worker's commands wait as long."""
 _WINDOW_S = 1.0
-"""Speed and drafts are measured over so long, since tokens of one pass arrive apart."""
+"""The window over which speed and drafts are measured, since the tokens of one pass arrive
+separately."""
 _RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 """The adapter ranks for which vLLM can reserve room."""
 _FREE_SHARE_MIN = 0.01
@@ -56,7 +58,7 @@ _TRIAL_TOKENS = 4
 
 
 class VllmEngine:
-    """One call at a time. Any call raises VllmFailed once the server has failed."""
+    """The vLLM backend. Calls must not overlap, and raise VllmFailed once the server has failed."""
 
     takes_constraints = False
 
@@ -99,12 +101,15 @@ class VllmEngine:
 
     @property
     def has_work(self) -> bool:
-        """Also true once the server has ended, so that the next step says so."""
+        """Whether a step is needed.
+
+        It is also true once the server has died, which that step reports.
+        """
         return bool(self._waiting or self._running or self._unreported) or self._server.has_ended
 
     @property
     def num_running(self) -> int:
-        """Requests that vLLM has, where some may wait for cache."""
+        """The number of requests sent to vLLM, where some may still be waiting for cache."""
         return len(self._running)
 
     @property
@@ -206,7 +211,7 @@ class VllmEngine:
         return (f"--{name}={value}" for name, value in options.items())
 
     async def _stream(self, running: Running) -> None:
-        """Reports tokens as they come, but the last ones with the usage that follows them."""
+        """Streams one completion. Its last tokens are held back until the usage has arrived."""
         is_whole, last = len(running.tokens) == len(running.request.prompt), tuple[Token, ...]()
         async with aclosing(self._server.complete(running)) as events:
             async for event in events:

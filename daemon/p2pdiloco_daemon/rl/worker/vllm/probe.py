@@ -1,8 +1,8 @@
 """Tests a backend's tokens as a peer would verify them, before any peer does.
 
-A vLLM may compute the model otherwise than transformers, skip layers of the adapter, or ignore our
-logits processor, as its runner for CPUs without Triton does. Each of these would get its node
-banned.
+A vLLM installation may compute the model differently from transformers, skip layers of the adapter,
+or ignore our logits processor, as its runner for CPUs without Triton does. Each of these faults
+would get the node banned.
 """
 
 from collections.abc import Sequence
@@ -56,7 +56,7 @@ def require_verifiable(engine: Backend, length_max: int) -> None:
 def _errors(
     engine: Backend, prompt: Sequence[int], answer: Sequence[Token]
 ) -> list[tuple[float, float]]:
-    """Returns each token's gap, and the error of its log-probability, by the worker's own model."""
+    """Returns each token's gap and log-probability error, according to the worker's own model."""
     tokens = [token.token for token in answer]
     places = range(len(prompt) - 1, len(prompt) - 1 + len(tokens))
     [logits_NV] = engine.logits([*prompt, *tokens], places, len(places))
@@ -65,7 +65,7 @@ def _errors(
 
 
 def _random_adapter(model: PreTrainedModel) -> dict[str, Tensor]:
-    """Draws each B, which a new adapter has at zero."""
+    """Returns random values for the adapter's B matrices, which are zero in a new adapter."""
     [adapter], generator = model.peft_config, torch.Generator().manual_seed(0)
     weights = {}
     for name, layer in model.named_modules():

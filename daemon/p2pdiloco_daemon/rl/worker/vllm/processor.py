@@ -32,7 +32,11 @@ class KeyedSampling(LogitsProcessor):  # type: ignore[misc]
         return req_idx in self._rules
 
     def apply(self, logits: Tensor, ctx: Any) -> Tensor:
-        """A request has a row for each draft token, whose `pos` is that of the token before it."""
+        """Applies the sampling rule in place.
+
+        A request has one row for each draft token. A row's `pos` is the position of the preceding
+        token.
+        """
         slots, positions = ctx.expanded_idx_mapping.tolist(), ctx.pos.tolist()
         rows = [row for row, slot in enumerate(slots) if slot in self._rules]
         samplings, keys = [], []

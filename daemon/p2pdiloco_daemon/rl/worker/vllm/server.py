@@ -65,7 +65,7 @@ class Server:
     """One vLLM process."""
 
     def __init__(self, command: Sequence[str], directory: Path, device: torch.device) -> None:
-        """`directory` is replaced; it gets the processor, the socket and the log."""
+        """Starts the server. `directory` is recreated for the processor, the socket and the log."""
         _lay_out(directory)
         self._directory, self._log = directory, directory / "vllm.log"
         with self._log.open("wb") as log:
@@ -82,7 +82,8 @@ class Server:
         self._guard = subprocess.Popen(["/bin/sh", "-c", guard], stdin=watched)
         os.close(watched)
         self._family = set(process_tree(self._process.pid))
-        """Its processes, which cannot be found once it has died."""
+        """The server's processes. They are recorded early, since they cannot be found once it has
+        died."""
         self._handle = os.open(directory, os.O_PATH)  # a socket's path has at most 107 bytes
         self._adapters: deque[tuple[Path, int]] = deque()
         """The folder and memory file of the newest adapter, and of the one before it, which vLLM
@@ -90,7 +91,7 @@ class Server:
 
     @cached_property
     def _session(self) -> aiohttp.ClientSession:
-        """Made at its first use, since it needs a running event loop."""
+        """The HTTP session. It is created on first use, since it needs a running event loop."""
         return aiohttp.ClientSession(
             "http://localhost",
             connector=aiohttp.UnixConnector(
@@ -121,7 +122,10 @@ class Server:
         raise self._failure(f"vLLM did not start within {START_S / 60:.0f} minutes")
 
     async def load_adapter(self, config: str, weights: bytes) -> None:
-        """Loads it under a new name, which also keys the prefix cache, and unloads the last."""
+        """Loads an adapter under a new name, and unloads the previous one.
+
+        The name also keys vLLM's prefix cache.
+        """
         last = self._adapters[-1][0] if self._adapters else None
         folder = self._directory / str(int(last.name) + 1 if last else 0)
         self._adapters.append((folder, _write_adapter(folder, config, weights)))
@@ -196,7 +200,10 @@ class Server:
             raise self._failure(f"vLLM did not answer {path}: {one_line(error)}") from error
 
     def _failure(self, what: str) -> VllmFailed:
-        """Adds the first error near the end of the log, which usually caused the others."""
+        """Returns an error that also quotes the first error near the end of vLLM's log.
+
+        That error has usually caused the later ones.
+        """
         with self._log.open("rb") as log:
             log.seek(max(0, self._log.stat().st_size - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
@@ -206,14 +213,17 @@ class Server:
 
 
 def _only(device: torch.device) -> dict[str, str]:
-    """The variables that hide every other GPU, or all of them from a worker on the CPU."""
+    """Returns the variables that hide every other GPU, or all of them from a worker on the CPU."""
     listed, index = os.environ.get("CUDA_VISIBLE_DEVICES"), device.index or 0
     own = listed.split(",")[index] if listed else str(index)
     return {"CUDA_VISIBLE_DEVICES": own if device.type == "cuda" else ""}
 
 
 def _lay_out(directory: Path) -> None:
-    """Copies what vLLM imports of ours. Our own environment on its path would replace its torch."""
+    """Recreates the directory, with a copy of the modules of ours that vLLM imports.
+
+    Putting our own environment on vLLM's path would replace its torch.
+    """
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700, parents=True)
     package = directory / "p2pdiloco"
