@@ -92,11 +92,14 @@ def attend_whole(
     softcap: float | None,
 ) -> Tensor:
     """Returns the attention output [B, H, L, D] of whole sequences, in chunks of queries."""
-    length, outputs = query_BHLD.shape[2], []
+    length = query_BHLD.shape[2]
+    outputs = []
     for start in range(0, length, QUERIES_AT_ONCE):
-        first, end = first_seen(start, window), min(length, start + QUERIES_AT_ONCE)
+        first = first_seen(start, window)
+        end = min(length, start + QUERIES_AT_ONCE)
         position_1W = torch.arange(start, end, device=query_BHLD.device)[None]
         mask = causal_mask(position_1W, first, end, window, query_BHLD.dtype)
-        key, value = key_BKLD[:, :, first:end], value_BKLD[:, :, first:end]
+        key = key_BKLD[:, :, first:end]
+        value = value_BKLD[:, :, first:end]
         outputs.append(attend(query_BHLD[:, :, start:end], key, value, mask, scaling, softcap))
     return torch.cat(outputs, dim=2)

@@ -24,7 +24,11 @@ DEPTH_MAX = 32
 """The deepest nesting of arguments. It is far below Python's recursion limit, so all nodes agree on
 which arguments are too deep."""
 
-NAME, KEY, VALUE, OTHER_KEY, OTHER_VALUE = "fn73059", "ka73059", "va73059", "kb73059", "vb73059"
+NAME = "fn73059"
+KEY = "ka73059"
+VALUE = "va73059"
+OTHER_KEY = "kb73059"
+OTHER_VALUE = "vb73059"
 """The probe call is NAME(KEY=VALUE, OTHER_KEY=OTHER_VALUE)."""
 
 _PIECE = re.compile(r"<[^<>\s]+>|\[[A-Z_/]+\]|\w+|\S")
@@ -87,7 +91,9 @@ class CallSyntax:
     def read(self, text: str, tools: Sequence[JsonValue]) -> tuple[str, list[Call]]:
         """Returns the text around the calls, and the calls. A malformed call stays in the text."""
         calls: list[Call] = []
-        around, kept, position = "", 0, 0
+        around = ""
+        kept = 0
+        position = 0
         for _ in range(CALLS_MAX):
             opening = self._before.search(text, position)
             if opening is None or len(calls) == (CALLS_MAX if self._between else 1):
@@ -105,14 +111,17 @@ class CallSyntax:
     ) -> tuple[list[Call], int]:
         """Returns the calls from `start` up to the last properly closed one, and their end."""
         calls: list[Call] = []
-        num_closed, closed_at = 0, start
+        num_closed = 0
+        closed_at = start
         with suppress(ValueError, RecursionError):
             while len(calls) < num_max:
                 call, end = self._body.read(text, _skip_space(text, start), tools)
                 calls.append(call)
                 if closing := _follows(self._after, text, end):
-                    num_closed, closed_at = len(calls), closing.end()
-                if not (self._between and (gap := _follows(self._between, text, end))):
+                    num_closed = len(calls)
+                    closed_at = closing.end()
+                gap = _follows(self._between, text, end) if self._between else None
+                if gap is None:
                     break
                 start = gap.end()
         return calls[:num_closed], closed_at
@@ -171,13 +180,15 @@ class _NameAndPairs:
 
     def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
         name = _required(self._name.match(text, start))
-        schemas, end = _parameters_of(name[1], tools), name.end()
+        schemas = _parameters_of(name[1], tools)
+        end = name.end()
         arguments: dict[str, JsonValue] = {}
         while key := self._key.match(text, end):
             closing = _required(self._value_end.search(text, key.end()))
             value = text[key.end() : closing.start()]
             value = value.removeprefix(self._padding[0]).removesuffix(self._padding[1])
-            arguments[key[1]], end = _typed(value, schemas.get(key[1])), closing.end()
+            arguments[key[1]] = _typed(value, schemas.get(key[1]))
+            end = closing.end()
         return Call.checked(name[1], arguments), end
 
 
@@ -191,7 +202,8 @@ def _body_of(probe: str) -> tuple[_Body, int]:
             if found == arguments and brace.start() > name_at:
                 gap = probe[name_at + len(NAME) : brace.start()]
                 return _NameAndJson(re.compile(_WORD + _spaced(gap))), name_at
-            keys, values = list(found), list(found.values())
+            keys = list(found)
+            values = list(found.values())
             body = _JsonObject(keys[values.index(NAME)], keys[values.index(arguments)])
             return body, brace.start()
     return _NameAndPairs(probe), name_at

@@ -64,7 +64,8 @@ class CostTable:
         Once steps take longer than `_TRIAL_S_MAX`, only one wide step is timed, and its time per
         token prices all further tokens. A slow step may be mostly a fixed cost, which drafts save.
         """
-        timed, widest = cache(timed), self._widths[-1]
+        timed = cache(timed)
+        widest = self._widths[-1]
         wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
 
         def after(known_s: float, known_tokens: int, batch: int, width: int) -> float:
@@ -73,9 +74,12 @@ class CostTable:
             token_s = min(known_s / known_tokens, timed(wide, widest) / (wide * widest))
             return known_s + token_s * (batch * width - known_tokens)
 
-        self._seconds, self._rows, row = {}, {}, [0.0]
+        self._seconds = {}
+        self._rows = {}
+        row = [0.0]
         for smaller, batch in pairwise((0, *batches)):
-            row = self._seconds[batch] = [after(row[0], smaller, batch, 1)]
+            row = [after(row[0], smaller, batch, 1)]
+            self._seconds[batch] = row
             for narrower, width in pairwise(self._widths):
                 row.append(after(row[-1], batch * narrower, batch, width))
 
@@ -98,8 +102,10 @@ class CostTable:
         """
         row = self._rows.get(batch)
         if row is None:
-            row = self._rows[batch] = self._row(batch)
-        width, widths = num_tokens / batch, self._widths
+            row = self._row(batch)
+            self._rows[batch] = row
+        width = num_tokens / batch
+        widths = self._widths
         if width >= widths[-1]:
             return row[-1] * width / widths[-1]
         index = bisect_right(widths, width) - 1
@@ -111,7 +117,8 @@ class CostTable:
         batches = self.batches
         below = max((b for b in batches if b <= batch), default=batches[0])
         above = min((b for b in batches if b >= batch), default=batches[-1])
-        low, high = self._rising(below), self._rising(above)
+        low = self._rising(below)
+        high = self._rising(above)
         if below == above:
             return [seconds * max(1.0, batch / below) for seconds in low]
         share = (batch - below) / (above - below)
@@ -133,9 +140,11 @@ class Searching:
     """
 
     def __init__(self) -> None:
-        self._saved_s = self._took_s = 0.0
+        self._saved_s = 0.0
+        self._took_s = 0.0
         """Moving averages per searched sequence."""
-        self._pause = self._num_left = 0
+        self._pause = 0
+        self._num_left = 0
 
     def num_due(self, batch: int) -> int:
         """Returns how many sequences to search. Call it once per step."""
@@ -198,14 +207,16 @@ def paying_lengths(
         key=lambda entry: -entry[0],
     )
     expected = float(batch)
-    best_rate, best_num = expected / seconds(batch, batch), 0
+    best_rate = expected / seconds(batch, batch)
+    best_num = 0
     for num, (chance, _index) in enumerate(ranked, start=1):
         expected += chance
         cost = seconds(batch, batch + num)
         if expected / cost > best_rate:
-            best_rate, best_num = expected / cost, num
+            best_rate = expected / cost
+            best_num = num
         elif expected + chance * (len(ranked) - num) <= best_rate * cost:
-            break  # chances fall and costs do not: no more of them can do better
+            break  # Chances only fall and costs only rise, so no later count can be better.
     lengths = [0] * len(path_chances)
     for _chance, index in ranked[:best_num]:
         lengths[index] += 1

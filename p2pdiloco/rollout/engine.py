@@ -256,7 +256,8 @@ class Engine:
             if running.num_pending > 1 and budget > 0:
                 works.append(_prefilling(row, running, budget))
                 budget -= len(works[-1].segment.tokens)
-        order = {id(s): i for i, s in enumerate(in_pass_order([w.segment for w in works]))}
+        segments = in_pass_order([work.segment for work in works])
+        order = {id(segment): index for index, segment in enumerate(segments)}
         return sorted(works, key=lambda work: order[id(work.segment)])
 
     def run(self, works: Sequence[_Work]) -> Tensor:
@@ -348,7 +349,8 @@ class Engine:
         width = min(width, positions)
         start = min(CALIBRATION_TOKENS, positions - width)
         segments = [Segment(row, start, [0] * width) for row in range(batch)]
-        samplings, keys = [Sampling()] * (batch * width), [0] * (batch * width)
+        samplings = [Sampling()] * (batch * width)
+        keys = [0] * (batch * width)
         if self.cache.rows.num_rows != batch:
             self.cache.rows.resize(batch, _CALIBRATION_SLOTS)
         seconds: list[float] = []
@@ -376,12 +378,14 @@ class Engine:
 
     def _drafts(self, decoding: Sequence[Running]) -> tuple[list[Draft], list[int]]:
         """Returns a draft for each sequence, and how much of it to try."""
-        batch, seconds = len(decoding), self.costs.seconds
+        batch = len(decoding)
+        seconds = self.costs.seconds
         is_measured = batch > 0 and bool(self.costs.batches)
         num_due = self._searching.num_due(batch) if is_measured else batch
         if self._drafter is not None:
             for running in decoding[:num_due]:
-                self._drafter.read(running.request.id)  # serves all later steps, not this one alone
+                # Indexing also serves all later steps, so it is not timed as part of this search.
+                self._drafter.read(running.request.id)
         started = self._clock()
         guesses = [self._guess(running) for running in decoding[:num_due]]
         guesses += [Draft()] * (batch - num_due)
@@ -443,7 +447,7 @@ class Engine:
         request = work.running.request
         if request.constraint or not request.breaks_ties:
             choices = [replace(choice, certain=True) for choice in choices]
-        elif len(work.running.tokens) == 1:  # beyond the margin (verify.py)
+        elif len(work.running.tokens) == 1:  # Errors here can exceed the margin (verify.py).
             choices = [replace(choices[0], certain=False), *choices[1:]]
         settled = settle(
             work.draft, choices, lambda i: self.referee.verdict(positions[i], logits_NV[i])

@@ -83,7 +83,8 @@ class _Layer:
     """One fused decoder layer. `turns` are the cosines and sines of the rotary embedding."""
 
     def __init__(self, layer: nn.Module, config: PretrainedConfig, is_mapped: bool) -> None:
-        attention, mlp = layer.get_submodule("self_attn"), layer.get_submodule("mlp")
+        attention = layer.get_submodule("self_attn")
+        mlp = layer.get_submodule("mlp")
         self._head_size: int = (
             getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
         )
@@ -123,11 +124,11 @@ class _Projection:
         bases = [_weight(getattr(layer, "base_layer", layer)) for layer in layers]
         self._weights: Sequence[Tensor] = bases if is_mapped else [_joined(bases)]
         starts = accumulate(map(len, bases), initial=0)
-        adapted = [
-            (start, lora)
-            for start, layer in zip(starts, layers, strict=False)
-            if (lora := _lora_of(layer))
-        ]
+        adapted = []
+        for start, layer in zip(starts, layers, strict=False):
+            lora = _lora_of(layer)
+            if lora is not None:
+                adapted.append((start, lora))
         self._low_rank: tuple[Tensor, Tensor, float] | None = None
         if adapted:
             a = _joined([lora.a for _start, lora in adapted])

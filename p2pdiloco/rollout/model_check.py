@@ -64,7 +64,7 @@ def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple
     except _MODEL_ERRORS as error:
         if is_out_of_memory(error):
             raise
-        cause = f"a trial fails ({type(error).__name__}: {one_line(error)})"
+        cause = f"a test pass fails ({type(error).__name__}: {one_line(error)})"
         raise _refusal(model, cause) from error
 
 
@@ -76,8 +76,9 @@ def rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
 def _require_supported(model: PreTrainedModel) -> None:
     """Refuses unsupported features that the short test sequences might not reveal."""
     config = model.config.get_text_config()
-    if other := sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES):
-        raise _refusal(model, f"it has layers of the type {', '.join(other)}")
+    unsupported = sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES)
+    if unsupported:
+        raise _refusal(model, f"it has layers of the type {', '.join(unsupported)}")
     if getattr(config, "attention_chunk_size", None):
         raise _refusal(model, "it attends in chunks")
 
@@ -110,18 +111,19 @@ def _decoded(
     rows.resize(len(sequences), max(map(len, sequences)))
     logits: list[list[Tensor]] = [[] for _ in sequences]
     for ends in zip(*_ENDS, strict=True):
-        segments = in_pass_order(
-            [
-                Segment(row, len(logits[row]), new)
-                for row, end in enumerate(ends)
-                if (new := sequences[row][len(logits[row]) : end])
-            ]
-        )
+        unordered = []
+        for row, end in enumerate(ends):
+            start = len(logits[row])
+            new_tokens = sequences[row][start:end]
+            if new_tokens:
+                unordered.append(Segment(row, start, new_tokens))
+        segments = in_pass_order(unordered)
         owners = [segment.row for segment in segments for _ in segment.tokens]
         logits_TV = passing(segments, rows, range(len(owners))) if owners else ()
         for row, logits_V in zip(owners, logits_TV, strict=True):
             logits[row].append(logits_V)
-    if not all(keys.any() for keys, _values in rows.layers):  # which 16 bits could hide
+    # The tolerance of 16-bit logits could hide a layer that bypasses the cache.
+    if not all(keys.any() for keys, _values in rows.layers):
         raise _refusal(model, "its layers do not all attend to the engine's cache")
     return [torch.stack(of_row) for of_row in logits]
 

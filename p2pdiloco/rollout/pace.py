@@ -20,7 +20,8 @@ class Pace:
         self._costs = costs
         self._ratios: dict[int, float] = {}
         """The time per token relative to a step without drafts, by batch size."""
-        self._prefilled = self._prefill_s = 0.0
+        self._prefilled = 0.0
+        self._prefill_s = 0.0
         """Moving averages of prefilled tokens and their time."""
 
     def prefilled(self, num_tokens: int, seconds: float) -> None:

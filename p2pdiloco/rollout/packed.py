@@ -75,7 +75,8 @@ class _Group:
         """
         if window not in self._views:
             lowest = min(map(min, self.positions))
-            first, mask = first_seen(lowest, window), None
+            first = first_seen(lowest, window)
+            mask = None
             if lowest < self.length - 1:
                 position_RW = torch.tensor(self.positions, device=like.device)
                 mask = causal_mask(position_RW, first, self.length, window, like.dtype)
@@ -139,7 +140,8 @@ class Packed:
         place: list[int] = []
         start = offset
         for segment in segments:
-            row, num_tokens = segment.row - first, len(segment.tokens)
+            row = segment.row - first
+            num_tokens = len(segment.tokens)
             source[row][:num_tokens] = range(offset, offset + num_tokens)
             position[row][:num_tokens] = range(segment.start, segment.end)
             place += range(row * width, row * width + num_tokens)

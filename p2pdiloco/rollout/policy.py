@@ -35,7 +35,7 @@ def overwrite(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
 
 def _replaced(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     parameters = dict(model.named_parameters())
-    if has_adapter(model):  # the base stays
+    if has_adapter(model):  # The frozen base is not replaced.
         parameters = {name: value for name, value in parameters.items() if name in weights}
     if weights.keys() != parameters.keys():
         raise ValueError(

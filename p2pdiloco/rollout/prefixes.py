@@ -75,7 +75,8 @@ class PrefixTree:
     def clear(self) -> None:
         """Empties the tree, and breaks its reference cycles so that the memory is freed at once."""
         for node in self._by_age:
-            node.parent, node.slots = None, None
+            node.parent = None
+            node.slots = None
             node.children.clear()
         self._root.children.clear()
         self._by_age.clear()

@@ -28,8 +28,9 @@ def end_tokens_of(
     tokenizer: PreTrainedTokenizerBase, generation: GenerationConfig | None
 ) -> tuple[int, ...]:
     """Returns the end tokens of the tokenizer, its chat template and the generation settings."""
-    own = generation.eos_token_id if generation else None
-    tokens = {tokenizer.eos_token_id, *([own] if isinstance(own, int) else own or ())}
+    configured = generation.eos_token_id if generation else None
+    configured_ids = [configured] if isinstance(configured, int) else configured or ()
+    tokens = {tokenizer.eos_token_id, *configured_ids}
     known = {token for token in tokens if token is not None and 0 <= token < len(tokenizer)}
     return tuple(sorted(known.union(end_of_turn_ids(tokenizer))))
 
@@ -96,7 +97,8 @@ class Prompter:
         """Returns the tokens between the answer with which `messages` end and the next one."""
         before = self._render(messages, tools, opens_turn=False)
         after = self._render([*messages, *replies], tools, opens_turn=True)
-        ends, later_ends = list(self._ends.finditer(before)), list(self._ends.finditer(after))
+        ends = list(self._ends.finditer(before))
+        later_ends = list(self._ends.finditer(after))
         if ends and not before[ends[-1].end() :].strip() and len(later_ends) >= len(ends):
             end = later_ends[len(ends) - 1]
             return self.continuation(after[end.end() if has_end_token else end.start() :])
@@ -108,7 +110,8 @@ class Prompter:
 
     def continuation(self, text: str) -> list[int]:
         """Encodes text that follows other tokens, without the leading space of some tokenizers."""
-        tokens, num_context = self._encode(f"\n{text}"), len(self._context)
+        tokens = self._encode(f"\n{text}")
+        num_context = len(self._context)
         return tokens[num_context:] if tokens[:num_context] == self._context else self._encode(text)
 
     def decode(self, tokens: Sequence[int]) -> str:
@@ -142,7 +145,7 @@ class Prompter:
         arguments: Mapping[str, JsonValue] | None = None,
     ) -> str:
         if tools or involves_tools(messages):
-            messages = self._defaults.with_system(messages)  # the tools may be written into it
+            messages = self._defaults.with_system(messages)  # It may have to list the tools.
             messages, tools = self.tool_format.for_template(messages, tools)
         return self._apply_template(messages, tools, opens_turn=opens_turn, arguments=arguments)
 

@@ -26,7 +26,8 @@ class Rows:
         parameter = next(model.parameters())
         self.dtype: torch.dtype = parameter.dtype
         self.device: torch.device = parameter.device
-        self.num_rows = self.length = 0
+        self.num_rows = 0
+        self.length = 0
         self.layers = [(self._empty(*shape), self._empty(*shape)) for shape in self._shapes]
 
     @property
@@ -44,8 +45,10 @@ class Rows:
 
         If memory runs out while shrinking, the rows are still valid.
         """
-        kept_rows, kept_length = min(num_rows, self.num_rows), min(length, self.length)
-        self.num_rows, self.length = num_rows, length
+        kept_rows = min(num_rows, self.num_rows)
+        kept_length = min(length, self.length)
+        self.num_rows = num_rows
+        self.length = length
         for index, (keys, values) in enumerate(self.layers):
             self.layers[index] = (
                 _resized(keys, num_rows, length, kept_rows, kept_length),

@@ -99,7 +99,7 @@ def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
 def _noise(mixed: Tensor, dtype: torch.dtype) -> Tensor:
     bits = _shifted(mixed ^ _shifted(mixed, 31), 12)
     log_u = bits.to(dtype).add_(0.5).mul_(2.0**-52).log_()
-    if dtype != torch.float64:  # The loudest noise has a u that would round to 1.
+    if dtype != torch.float64:  # For the largest noise, u would round to 1.
         rest = ((1 << 52) - bits).to(dtype).sub_(0.5).mul_(2.0**-52)
         log_u = torch.where(rest < 0.5, rest.neg().log1p_(), log_u)
     return log_u.neg_().log_().neg_()
@@ -140,7 +140,8 @@ def compare(
     is_cut = sampling.top_k is not None or sampling.top_p < 1
     keys_N, tokens_N = torch.tensor([keys, tokens], dtype=torch.int64, device=logits_NV.device)
     for span in _spans(logits_NV):
-        some_NV, claimed_N1 = logits_NV[span].float(), tokens_N[span, None]
+        some_NV = logits_NV[span].float()
+        claimed_N1 = tokens_N[span, None]
         noise_NV = gumbel(keys_N[span], some_NV.shape[1], torch.float32)
         scores_NV = noise_NV.mul_(sampling.temperature).add_(some_NV)
         leads_NV = scores_NV - scores_NV.gather(1, claimed_N1)
@@ -217,7 +218,8 @@ class _Cut:
 
         Greedy rows keep all tokens, since no cut drops the largest logit.
         """
-        vocabulary, device = logits_NV.shape[1], logits_NV.device
+        vocabulary = logits_NV.shape[1]
+        device = logits_NV.device
         top_k = [
             min(s.top_k, vocabulary) if s.top_k and s.temperature else vocabulary for s in samplings
         ]

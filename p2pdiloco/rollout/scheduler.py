@@ -86,7 +86,8 @@ class Scheduler:
 
     def keep(self, row: int) -> None:
         """Copies the row into the prefix cache, unless earlier weights computed part of it."""
-        if not (running := self.running[row]).is_stale:
+        running = self.running[row]
+        if not running.is_stale:
             self._cache.keep(row, running.tokens[: running.num_held])
 
     def remove(self, request_id: str) -> bool:

@@ -99,7 +99,8 @@ class SuffixDrafter:
         return len(self._texts)
 
     def start(self, request: str, prompt: Sequence[int]) -> None:
-        self._texts[request] = text = _Text()
+        text = _Text()
+        self._texts[request] = text
         text.extend(prompt)
 
     def extend(self, request: str, tokens: Sequence[int]) -> None:
@@ -207,7 +208,8 @@ class _Automaton:
         if self.length[target] == length:
             return target
         split = self._add(length, dict(self.next[target]), self.count[target])
-        self.link[split], self.link[target] = self.link[target], split
+        self.link[split] = self.link[target]
+        self.link[target] = split
         state = source
         while state >= 0 and self.next[state].get(token) == target:
             self.next[state][token] = split
@@ -239,7 +241,8 @@ class _Cursor:
             self.length = automaton.length[self.state]
         following = automaton.next[self.state].get(token)
         if following is not None:
-            self.state, self.length = following, self.length + 1
+            self.state = following
+            self.length += 1
             self._settle()
 
     def matches(self) -> Iterator["_Match"]:
@@ -252,7 +255,8 @@ class _Cursor:
 
     def _settle(self) -> None:
         """Follows splits of the state, which move its shorter strings to its suffix link."""
-        links, lengths = self.automaton.link, self.automaton.length
+        links = self.automaton.link
+        lengths = self.automaton.length
         while self.state > 0 and self.length <= lengths[links[self.state]]:
             self.state = links[self.state]
 
@@ -268,14 +272,19 @@ class _Match:
 
     def draft(self, num_tokens_max: int) -> Draft:
         """Returns the most frequent continuation. Ties go to the smaller token id."""
-        following, counts = self.automaton.next, self.automaton.count
+        following = self.automaton.next
+        counts = self.automaton.count
         tokens: list[int] = []
         chances: list[float] = []
-        score, path, state, count = 0.0, 1.0, self.state, self.count
+        score = 0.0
+        path = 1.0
+        state = self.state
+        count = self.count
         while len(tokens) < num_tokens_max and following[state] and count > 0:
             token, state = max(following[state].items(), key=lambda it: (counts[it[1]], -it[0]))
             chance = min(1.0, counts[state] / count)
-            path, count = path * chance, counts[state]
+            path *= chance
+            count = counts[state]
             if path < CHANCE_MIN:
                 break
             tokens.append(token)

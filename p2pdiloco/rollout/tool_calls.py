@@ -49,7 +49,8 @@ To call one, write:
 {{"name": <function name>, "arguments": <JSON object>}}
 </tool_call>"""
 
-_QUESTION, _ANSWER = "qu73059", "an73059"
+_QUESTION = "qu73059"
+_ANSWER = "an73059"
 _ASKED: Message = {"role": "user", "content": _QUESTION}
 _ANSWERED: Message = {"role": "assistant", "content": _ANSWER}
 _PROBE = Call(NAME, {KEY: VALUE, OTHER_KEY: OTHER_VALUE})
@@ -94,7 +95,8 @@ class ToolFormat:
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, render: Render, ends: re.Pattern[str]
     ) -> None:
-        self._render, self._ends = render, ends
+        self._render = render
+        self._ends = ends
         prompt = render([_ASKED], _TOOLS, opens_turn=True)
         self._lists_tools = NAME in prompt
         self._has_system = self._shows(_ANSWER, [{"role": "system", "content": _ANSWER}, _ASKED])
@@ -273,12 +275,14 @@ def _with_arguments_as_text(messages: Sequence[Message]) -> list[Message]:
         function = _function_of(call)
         return call | {"function": function | {"arguments": _text(function.get("arguments"))}}
 
-    return [
-        message | {"tool_calls": list(map(rewritten, calls))}
-        if (calls := _calls_of(message))
-        else message
-        for message in messages
-    ]
+    written: list[Message] = []
+    for message in messages:
+        calls = _calls_of(message)
+        if calls:
+            written.append(message | {"tool_calls": list(map(rewritten, calls))})
+        else:
+            written.append(message)
+    return written
 
 
 def _with_calls_as_text(messages: Sequence[Message]) -> list[Message]:

@@ -201,7 +201,7 @@ def _in_float64(model: PreTrainedModel) -> Iterator[None]:
     layers = [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
     in_layers = {parameter for layer in layers for parameter in layer.parameters()}
     with ExitStack() as undo, ExitStack() as undo_layer, torch.no_grad():
-        if expert_modules(model):  # the grouped product takes no float64
+        if expert_modules(model):  # The grouped matrix product does not support float64.
             undo.callback(model.set_experts_implementation, model.config._experts_implementation)
             model.set_experts_implementation("eager")
         _widen([p for p in model.parameters() if p not in in_layers], undo)

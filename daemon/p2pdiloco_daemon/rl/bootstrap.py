@@ -24,7 +24,10 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload, Curves
 
-POLL_S, ASK_S = 1.0, 10.0
+POLL_S = 1.0
+"""The interval between checks for a new merge."""
+ASK_S = 10.0
+"""The timeout of a request for a member's results."""
 MEMBERS_MAX = 64
 """The most members that are asked for results. In a larger swarm, they are a random sample."""
 TEXT_PERIOD_S = 600.0
@@ -96,11 +99,13 @@ class RlBootstrapWorkload(BootstrapWorkload):
 
     def _take(self, answers: Sequence[Results], steps: range) -> None:
         """Adds the members' results for `steps` to the status and to the curves."""
-        state, disk = self._shell.node.state, self._shell.storage.disk
+        state = self._shell.node.state
+        disk = self._shell.storage.disk
         by_step: defaultdict[int, list[ShareProcessed]] = defaultdict(list)
         for share in (share for each in answers for share in each.shares if share.step in steps):
             by_step[share.step].append(share)
-        chain, tokens = state.registers[0].chain, self._shell.node.strategy.tokens_merged
+        chain = state.registers[0].chain
+        tokens = self._shell.node.strategy.tokens_merged
         for step, shares in sorted(by_step.items()):
             record = chain.record(step + 1) if chain else None
             scalars = self._shares.take(*shares)

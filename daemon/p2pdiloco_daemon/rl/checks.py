@@ -80,5 +80,5 @@ def _require_room_for_answers(spec: RunSpec) -> None:
     if min(step_of(rulebook_of(spec, "genesis", 0)).prompt_tokens) >= spec.data.sequence_length:
         raise UserError(
             f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
-            "room for an answer after the prompt of any task; give it more"
+            "room for an answer after the prompt of any task; raise it"
         )

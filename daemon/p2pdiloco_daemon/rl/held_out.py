@@ -40,6 +40,6 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         episodes = play_step(Engine(model.eval(), limits, time.monotonic, is_exact=False), rules)
     if all(episode.has_failed for episode in episodes):
         raise UserError(
-            "no held-out task has got a reward: its prompt is too long, or the code fails"
+            "no held-out task got a reward: the prompts are too long, or the task's code fails"
         )
     return Played(fmean(e.reward for e in episodes), rules.tokenizer.decode(episodes[0].tokens))

@@ -94,8 +94,9 @@ class Verdict:
             return cls(evidence=evidence)
         is_unchecked = refusal.reason is Reason.UNCHECKED
         is_borderline = refusal.reason is Reason.BEYOND_ROUNDING
-        text, position = str(refusal), refusal.position
-        return cls(text, position, is_unchecked, is_borderline, evidence, refusal.result)
+        return cls(
+            str(refusal), refusal.position, is_unchecked, is_borderline, evidence, refusal.result
+        )
 
     def excused(self) -> "Verdict":
         """Returns the verdict without blame if it rests on an environment's result.
@@ -195,7 +196,7 @@ def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
         conversation = rules.conversation(episode.trajectory)
     except EnvironmentFailed:
         raise
-    except ValueError:  # its prompt leaves no room, and it is given up
+    except ValueError:  # The prompt leaves no room for an answer, so nobody plays this task.
         return Refusal(Reason.NOT_ASSIGNED, 0)
     for answer in episode.answers:
         written = tuple(conversation.tokens)

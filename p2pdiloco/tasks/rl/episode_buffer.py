@@ -101,14 +101,17 @@ class EpisodeBuffer:
             if giver not in progress.givers:
                 continue
             num_left = progress.givers.index(giver)
-            progress.is_ended, progress.holder = False, None
+            progress.is_ended = False
+            progress.holder = None
             progress.givers = progress.givers[:num_left]
             if num_left:
                 left = until(unpack(progress.data), num_left)
-                progress.data, progress.num_tokens = pack(left), len(left.tokens)
+                progress.data = pack(left)
+                progress.num_tokens = len(left.tokens)
             else:
                 group = trajectory // self._step.group_size
-                progress.data, progress.num_tokens = b"", self._step.prompt_tokens[group]
+                progress.data = b""
+                progress.num_tokens = self._step.prompt_tokens[group]
             yield TurnId(self._step.number, trajectory, num_left), progress.num_tokens
 
     def ended(self) -> dict[int, list[bytes]]:
@@ -123,18 +126,18 @@ class EpisodeBuffer:
     def _put(
         progress: _TrajectoryProgress, grown: Grown, givers: list[PeerId | None], holder: PeerId
     ) -> None:
-        progress.data, progress.num_tokens, progress.holder = grown.data, grown.num_tokens, holder
-        progress.givers, progress.is_ended = givers, grown.is_ended
+        progress.data = grown.data
+        progress.num_tokens = grown.num_tokens
+        progress.holder = holder
+        progress.givers = givers
+        progress.is_ended = grown.is_ended
 
 
 def grown(history: bytes, data: bytes, turn: TurnId, *, is_ended: bool) -> Grown:
     """Unpacks an episode. Raises PeerError unless it extends `history` by exactly `turn`."""
     episode = unpack(data)
-    if (episode.step, episode.trajectory, len(episode.answers)) != (
-        turn.step,
-        turn.trajectory,
-        turn.turn + 1,
-    ):
+    expected = (turn.step, turn.trajectory, turn.turn + 1)
+    if (episode.step, episode.trajectory, len(episode.answers)) != expected:
         raise PeerError(
             f"asked for {turn}, got {len(episode.answers)} turns of trajectory"
             f" {episode.trajectory} of step {episode.step}"

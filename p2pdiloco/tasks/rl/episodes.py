@@ -148,7 +148,8 @@ def _from_wire(wire: _Wire) -> Episode:
         raise ValueError(f"{len(logprobs)} log-probabilities of {num_generated} tokens")
     if not np.isfinite(logprobs).all() or (logprobs > 0).any():
         raise ValueError("log-probabilities that are none")
-    answers, taken = [], 0
+    answers = []
+    taken = 0
     for start, end in spans:
         part = slice(taken, taken + end - start)
         taken = part.stop

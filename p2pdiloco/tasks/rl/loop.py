@@ -64,7 +64,8 @@ class RlLoop(FittedLoop):
         self._is_pretrained = spec.model.checkpoint is not None
         self._shares_prefixes = self._is_pretrained and self._can_share_prefixes()
         self._kernels = self._probe_kernels()
-        self._pass_tokens_max, self._length_max = rl_pass_tokens(spec), spec.data.sequence_length
+        self._pass_tokens_max = rl_pass_tokens(spec)
+        self._length_max = spec.data.sequence_length
         self._temperature = rl_of(spec).temperature
         self._loss_rules = loss_rules_of(spec)
         self._reference_steps = rl_of(spec).reference_steps

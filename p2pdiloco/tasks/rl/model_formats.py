@@ -66,8 +66,11 @@ class ChatFormat:
 
 def format_name(rl: RlSpec, tokenizer: PreTrainedTokenizerBase) -> str:
     """Returns `rl.format`, or its default for this task and tokenizer."""
-    for_code = "chat" if tokenizer.chat_template else "text"
-    return rl.format or (for_code if rl.code else "line")
+    if rl.format:
+        return rl.format
+    if not rl.code:
+        return "line"
+    return "chat" if tokenizer.chat_template else "text"
 
 
 @cache
@@ -97,7 +100,8 @@ def open_format(
         )
     added = prompter.tokenizer.added_tokens_decoder if hides_special else {}
     hidden = frozenset(token for token, each in added.items() if each.special) - prompter.end_tokens
-    return (ChatFormat if name == "chat" else TextFormat)(prompter, hidden), prompter.end_tokens
+    format_class = ChatFormat if name == "chat" else TextFormat
+    return format_class(prompter, hidden), prompter.end_tokens
 
 
 def _messages_of(words: str | Sequence[Message]) -> Sequence[Message]:

@@ -104,7 +104,8 @@ def batches(chosen: Sequence[Weighted], num_tokens_max: int) -> Iterator[Batch]:
 def _batch(part: Sequence[Weighted]) -> Batch:
     shape = len(part), max(len(weighted.episode.tokens) for weighted in part)
     tokens_BT = torch.zeros(shape, dtype=torch.int64)
-    behaviour_BT, mask_BT = torch.zeros(shape), torch.zeros(shape)
+    behaviour_BT = torch.zeros(shape)
+    mask_BT = torch.zeros(shape)
     for row, weighted in enumerate(part):
         episode = weighted.episode
         tokens_BT[row, : len(episode.tokens)] = torch.tensor(episode.tokens)

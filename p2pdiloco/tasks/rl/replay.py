@@ -144,7 +144,8 @@ def _replay(
             keys = {p: noise_key(sampling.seed, name, p) for p, _logprob in places[span]}
             choices = decide(logits_NV[span], [sampling] * len(keys), list(keys.values()), allowed)
             for (position, key), choice in zip(keys.items(), choices, strict=True):
-                if not choice.certain or position == 1:  # beyond the margin (verify.py)
+                # After the first token, errors can exceed the margin (verify.py).
+                if not choice.certain or position == 1:
                     open_keys[position] = key
                 elif choice.token != episode.tokens[position]:
                     wrong.append(Refusal(Reason.WRONG_TOKEN, position))

@@ -67,11 +67,16 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
 
     `task` defaults to the one that `rl.environment` names.
     """
-    rl, end_tokens = rl_of(spec), spec.manifest.end_tokens if spec.manifest else None
+    rl = rl_of(spec)
+    end_tokens = spec.manifest.end_tokens if spec.manifest else None
     text_format, stops = _format(spec.data, rl, end_tokens, spec.features)
+    if isinstance(task, StepAware):
+        task = task.at_step(step)
+    elif not task:
+        task = task_of(spec)
     return RolloutConfig(
         tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
-        task=task.at_step(step) if isinstance(task, StepAware) else task or task_of(spec),
+        task=task,
         tokenizer=_tokenizer(spec.data),
         format=text_format,
         num_logits=0 if end_tokens is None else _num_logits(spec),
@@ -133,7 +138,7 @@ def _line_break(tokenizer: Tokenizer) -> int:
     tokens = tokenizer.encode(b"\n")
     if len(tokens) != 1:
         raise UserError(
-            f"the tokenizer makes {len(tokens)} tokens of a line break, which ends an answer;"
-            " choose one that makes one of it"
+            f"the tokenizer encodes a line break, which ends an answer, as {len(tokens)} tokens;"
+            " choose a tokenizer that has a single token for it"
         )
     return int(tokens[0])

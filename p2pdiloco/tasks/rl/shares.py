@@ -134,7 +134,8 @@ class Shares:
 
     def add(self, step: int, episodes: Iterable[Episode]) -> None:
         """Queues a share without the episodes seen before. A step may have several shares."""
-        share, seen = list(episodes), self._seen.setdefault(step, set())
+        share = list(episodes)
+        seen = self._seen.setdefault(step, set())
         new = [episode for episode in share if episode.trajectory not in seen]
         seen.update(episode.trajectory for episode in new)
         if share and not new:
@@ -184,8 +185,10 @@ class Shares:
 
     def take_ended(self) -> list[ShareResult]:
         """Returns the results of the non-empty shares that ended since the last call."""
-        self._drop_old()  # not in `add`: a share may come just before the rollback to its version
-        ended, self._ended = self._ended, []
+        # `add` must not do this, since a share may arrive just before the revert to its version.
+        self._drop_old()
+        ended = self._ended
+        self._ended = []
         return [share.result(self._groups(share)) for share in ended if share.episodes]
 
     def _next(self) -> _Share | None:

@@ -41,10 +41,12 @@ def accumulate(
     """
     device = next(model.parameters()).device
     precision = precision or MixedPrecision("float32", device)
-    loss = off_policy = 0.0
+    loss = 0.0
+    off_policy = 0.0
     num_tokens = 0
     for part in parts:
-        tokens_BT, behaviour_BT = part.tokens_BT.to(device), part.behaviour_BT.to(device)
+        tokens_BT = part.tokens_BT.to(device)
+        behaviour_BT = part.behaviour_BT.to(device)
         mask_BT = part.mask_BT.to(device)
         arguments = tokens_BT, mask_BT, temperature
         with precision.autocast():

@@ -60,7 +60,8 @@ class Arbiter:
         elif episode.has_failed:
             finding = await self._rerun_failure(episode, recheck) if recheck else None
         else:
-            finding, self._has_agreed = Finding.AGREES, True
+            finding = Finding.AGREES
+            self._has_agreed = True
         subject = episode.step, (verdict.is_invalid and verdict.result) or episode.tokens
         now = asyncio.get_running_loop().time()
         if not (finding and self._disputes.convicts(peer, finding, subject, now)):

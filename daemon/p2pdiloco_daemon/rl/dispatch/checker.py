@@ -105,5 +105,6 @@ class Checker:
         return None
 
     def _transcripts(self, step: int, episodes: Sequence[bytes], ended: bool) -> list[Verdict]:
-        rules, check = self.rulebook_of(step), check_transcript if ended else check_history
+        rules = self.rulebook_of(step)
+        check = check_transcript if ended else check_history
         return [Verdict.of(check(unpack(data), rules)) for data in episodes]

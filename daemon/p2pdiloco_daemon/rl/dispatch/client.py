@@ -107,8 +107,10 @@ class RemoteWorker(Worker):
             raise TurnRefused(f"a history of {len(history)} bytes; {HISTORY_BYTES_MAX} may be sent")
         response = await self.client.connection(self.peer).ask(turn, history)
         if isinstance(response, TurnRefusal):
-            raise (RolloutsBusy if response.is_busy else TurnRefused)(response.reason)
-        asked, held = (turn.step, turn.trajectory), response.held.turn
+            error_class = RolloutsBusy if response.is_busy else TurnRefused
+            raise error_class(response.reason)
+        asked = (turn.step, turn.trajectory)
+        held = response.held.turn
         if (held.step, held.trajectory) != asked or not turn.turn <= held.turn <= turn.turn + 1:
             raise PeerError(f"{self.peer} was asked for {turn}, answered {held}")
         return response.played

@@ -34,7 +34,8 @@ from p2pdiloco_daemon.rl.worker.interface import (
 from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.status import view
 
-FALSE_ALARM_S, FALSE_ALARM_MAX_S = 600.0, 4 * 3600.0
+FALSE_ALARM_S = 600.0
+FALSE_ALARM_MAX_S = 4 * 3600.0
 """The first and the longest time for which a peer's disputes are ignored after it has disputed a
 valid share. A recheck is expensive."""
 PING_S = 15.0
@@ -78,13 +79,20 @@ class Dispatcher:
         self._num_requests = 0
 
     def status(self) -> view.Dispatching:
-        rollout, sender = self._rollout, self._sender
+        rollout = self._rollout
+        sender = self._sender
         assignment = sender.assignment if sender else None
         records = self._reputation.records
         total_tokens = sum(record.tokens for record in records.values())
+        if sender:
+            phase = "sharing"
+        elif rollout:
+            phase = "rolling out"
+        else:
+            phase = "waiting"
         return view.Dispatching(
             step=rollout.step.number if rollout else None,
-            phase="sharing" if sender else "rolling out" if rollout else "waiting",
+            phase=phase,
             trajectories=rollout.stage_counts() if rollout else {},
             groups_waiting=assignment.num_waiting if assignment else 0,
             workers=[
@@ -107,7 +115,8 @@ class Dispatcher:
 
     def _check_timeout(self) -> None:
         """Skips an elected dispatcher that stays idle."""
-        swarm, now = self._swarm, asyncio.get_running_loop().time()
+        swarm = self._swarm
+        now = asyncio.get_running_loop().time()
         has_share = self._receiver.groups(swarm.version) is not None
         is_waiting = swarm.me in swarm.learners() and not has_share
         signs = self._num_requests if is_waiting else None
@@ -135,7 +144,8 @@ class Dispatcher:
             if not task.done():
                 task.cancel()
                 await asyncio.wait((task,))
-            self._rollout = self._sender = None
+            self._rollout = None
+            self._sender = None
         if task.done() and not task.cancelled():
             task.result()
 
@@ -150,9 +160,10 @@ class Dispatcher:
         checker = (
             self._checker.replaying_all() if self._redone_version == version else self._checker
         )
-        self._rollout = rollout = StepRollout(
+        rollout = StepRollout(
             step, self._rules, self._swarm, self._worker_of, self._reputation, checker
         )
+        self._rollout = rollout
         now = asyncio.get_running_loop().time
         began = now()
         await rollout.run()
@@ -167,7 +178,7 @@ class Dispatcher:
     async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
         """Returns one failed episode per group, because only a merge leads to new tasks."""
         self._swarm.note(
-            f"step {step.number} brought nothing to learn from, and is passed over: its prompts"
+            f"step {step.number} brought nothing to learn from, and is skipped: its prompts"
             " leave no room within data.sequence_length, or the task's code or the workers failed"
         )
         await asyncio.sleep(RETRY_S)
@@ -191,7 +202,8 @@ class Dispatcher:
 
     async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
         """Replays a whole share in which the peer reported an invalid token."""
-        version, now = rollout.step.number, asyncio.get_running_loop().time()
+        version = rollout.step.number
+        now = asyncio.get_running_loop().time()
         if self._redone_version == version or not self._false_alarms.over(peer, now):
             return
         verdicts = await self._checker.verdicts(version, episodes, range(len(episodes)), ended=True)

@@ -150,7 +150,8 @@ class ShareReceiver:
                     f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
                     f" the first: {next(iter(unusable.values())).refusal}"
                 )
-            part = tuple((new | {t: pack(placeholder(step, t)) for t in unusable}).values())
+            placeholders = {each: pack(placeholder(step, each)) for each in unusable}
+            part = tuple((new | placeholders).values())
             share.parts.append(part)
             share.trajectories.update(new)
             self._share = share
@@ -167,7 +168,8 @@ class ShareReceiver:
 
     def _require_dispatcher(self, peer: PeerId, step: int) -> None:
         """Raises NotYet or ShareRefused unless the peer may send a share of this step now."""
-        version, dispatcher = self._swarm.version, self._swarm.dispatcher
+        version = self._swarm.version
+        dispatcher = self._swarm.dispatcher
         if step > version:
             raise NotYet(f"a share of step {step}; this node is at {version} still")
         if step < version:
@@ -204,10 +206,12 @@ class ShareReceiver:
         At the first proven defect, only that episode is returned. Verdicts are remembered, so a
         call after a timeout continues where the last one stopped.
         """
-        step, checker = share.step, self._checker
+        step = share.step
+        checker = self._checker
         if self._verified[0] != (step, share.head):
             self._verified = ((step, share.head), {})
-        judged, refused = self._verified[1], {}
+        judged = self._verified[1]
+        refused = {}
         for trajectory, data in episodes.items():
             if trajectory < EPISODES_MAX and data == pack(placeholder(step, trajectory)):
                 continue

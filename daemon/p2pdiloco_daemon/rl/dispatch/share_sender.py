@@ -50,9 +50,14 @@ class ShareSender:
         async with asyncio.TaskGroup() as tasks:
             peers = sorted(self._swarm.learners())
             queries = {peer: tasks.create_task(self._taken_by(peer)) for peer in peers}
-        taken = {peer: got for peer in peers if (got := queries[peer].result()) is not None}
+        taken = {}
+        for peer, query in queries.items():
+            groups = query.result()
+            if groups is not None:
+                taken[peer] = groups
         assignment = ShareAssignment(self._groups, self._inner_steps, taken, self._unreachable)
-        self.assignment, loop = assignment, asyncio.get_running_loop()
+        self.assignment = assignment
+        loop = asyncio.get_running_loop()
         poll_at = loop.time()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -71,7 +76,7 @@ class ShareSender:
         try:
             await self._send(share.peer, episodes)
         except Expected as error:
-            logger.info("%s has not taken its share: %s", short_id(share.peer), error)
+            logger.info("%s has not accepted its share: %s", short_id(share.peer), error)
             self._inbox.put_nowait(ShareFailed(share.peer))
         else:
             self._inbox.put_nowait(ShareTaken(share.peer, share.groups))

@@ -388,7 +388,9 @@ class StepRollout:
     async def _judge(self, worker: PeerId, result: Grown) -> tuple[Grown, Verdict]:
         """Checks a result. If the environment does not confirm it, checks and returns it as
         failed."""
-        checker, step, replays = self._checker, self.step.number, self._checker.should_replay()
+        checker = self._checker
+        step = self.step.number
+        replays = self._checker.should_replay()
         async with self._checks:
             verdict = await checker.judge(
                 worker, step, result.data, replays=replays, ended=result.is_ended, is_generator=True

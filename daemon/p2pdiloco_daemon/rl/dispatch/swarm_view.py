@@ -50,7 +50,8 @@ class SwarmView:
         Members that timed out at different moments disagree about the attempt. A share from any of
         these dispatchers is acceptable, since it is verified.
         """
-        state, register = self._state, self._register
+        state = self._state
+        register = self._register
         elected, term, attempt = state.synchronizer_of(register)
         member = state.membership.members.get(peer)
         if not register.chain or (member and not self._may_share_lineage(member)):
@@ -70,7 +71,8 @@ class SwarmView:
 
     def learners(self) -> dict[PeerId, ShareRecipient]:
         """Returns the live members that can contribute to the next version."""
-        state, version = self._state, self.version
+        state = self._state
+        version = self.version
         learners = {
             member.peer: ShareRecipient(
                 heartbeat.incarnation,

@@ -71,7 +71,8 @@ class Reply(ABC):
 
     def events(self, event: Part | Finished, num_choices: int) -> list[JsonObject]:
         """Adds the event, and returns its chunks for a stream. The last one has the usage."""
-        parts, end = ([event], None) if isinstance(event, Part) else ([], event)
+        parts = [event] if isinstance(event, Part) else []
+        end = None if isinstance(event, Part) else event
         chunk = self._head | {"choices": [self._choice(len(self._ended), parts, end)]}
         self.add(event)
         if len(self._ended) < num_choices:
@@ -139,7 +140,8 @@ class ChatReply(Reply):
         self._body = body
 
     def _content(self, parts: Sequence[Part], end: Finished | None) -> JsonObject:
-        text, calls = "".join(part.text for part in parts), self._calls(end) if end else []
+        text = "".join(part.text for part in parts)
+        calls = self._calls(end) if end else []
         message: JsonObject = {"content": text or (None if calls else "")}
         if not (self._body.stream and self._parts):
             message["role"] = "assistant"
@@ -154,15 +156,18 @@ class ChatReply(Reply):
 
     def _calls(self, end: Finished) -> list[JsonObject]:
         functions = json.loads(end.calls)[: None if self._body.parallel_tool_calls else 1]
-        return [
-            {
+        calls = []
+        for index, function in enumerate(functions):
+            arguments = json.dumps(function["arguments"], ensure_ascii=False)
+            call: JsonObject = {
                 "id": secrets.token_hex(CALL_ID_CHARACTERS)[:CALL_ID_CHARACTERS],
                 "type": "function",
-                "function": each | {"arguments": json.dumps(each["arguments"], ensure_ascii=False)},
+                "function": function | {"arguments": arguments},
             }
-            | ({"index": index} if self._body.stream else {})
-            for index, each in enumerate(functions)
-        ]
+            if self._body.stream:
+                call["index"] = index
+            calls.append(call)
+        return calls
 
 
 def _json_in_pieces(value: object, depth: int) -> str:
@@ -188,7 +193,8 @@ def _spelled(parts: Sequence[Part]) -> Iterator[_Spelled]:
         if isinstance(part, Echoed):
             yield from starmap(_Spelled, json.loads(part.entries))
         else:
-            texts, alternatives = json.loads(part.token_texts), json.loads(part.alternatives)
+            texts = json.loads(part.token_texts)
+            alternatives = json.loads(part.alternatives)
             yield from starmap(
                 _Spelled, zip(texts, array("f", part.logprobs), alternatives, strict=True)
             )

@@ -337,8 +337,10 @@ class ChatRequest(GenerationRequest):
     @model_validator(mode="after")
     def _can_be_answered(self) -> Self:
         names = [tool.function.name for tool in self.tools]
-        if self._forced is not None and not (self._forced in names if self._forced else names):
-            raise ValueError("tool_choice: it asks for a function that is not among the tools")
+        if self._forced is not None:
+            is_offered = self._forced in names if self._forced else bool(names)
+            if not is_offered:
+                raise ValueError("tool_choice: it asks for a function that is not among the tools")
         if names and self.tool_choice != "none" and self.response_format.type != "text":
             raise ValueError(
                 "response_format: an answer in JSON cannot call a tool; leave out one of the two"

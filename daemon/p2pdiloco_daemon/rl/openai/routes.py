@@ -100,7 +100,8 @@ class Completions:
     async def _answer(self, request: web.Request) -> web.StreamResponse:
         if request.path.startswith(MODELS_PATH):
             return web.json_response(self._models(request))
-        body, worker = await _read(request), self._worker()
+        body = await _read(request)
+        worker = self._worker()
         seed = secrets.randbits(63) if body.seed is None else body.seed
         reply = (
             ChatReply(body, self.model, seed)
@@ -111,17 +112,17 @@ class Completions:
             try:
                 answers = [stack.enter_context(worker.answering(q)) for q in body.questions(seed)]
             except RolloutsBusy as error:
-                raise Unanswered(
-                    429 if isinstance(error, RolloutsFull) else 503, str(error)
-                ) from error
-            # A refusal comes first, and must come before the status of a stream is sent.
+                status = 429 if isinstance(error, RolloutsFull) else 503
+                raise Unanswered(status, str(error)) from error
+            # A refusal is always the first event, and must be known before a stream starts.
             begun = [(await _next(request, answer), answer) for answer in answers]
             if body.stream:
                 return await _stream(request, reply, begun)
             for event, answer in begun:
                 reply.add(event)
                 while isinstance(event, Part):
-                    reply.add(event := await _next(request, answer))
+                    event = await _next(request, answer)
+                    reply.add(event)
         return web.json_response(body=await asyncio.to_thread(reply.encoded))
 
 
@@ -137,7 +138,8 @@ async def _forward(request: web.Request, node_url: str | None) -> web.StreamResp
     relaying = asyncio.create_task(_relay(request, node_url + request.raw_path[1:], body))
     try:
         while _is_connected(request):
-            if (await asyncio.wait((relaying,), timeout=POLL_S))[0]:
+            done, _pending = await asyncio.wait((relaying,), timeout=POLL_S)
+            if done:
                 return relaying.result()
         raise ClientGone
     finally:
@@ -145,7 +147,8 @@ async def _forward(request: web.Request, node_url: str | None) -> web.StreamResp
 
 
 async def _relay(request: web.Request, url: str, body: bytes | None) -> web.StreamResponse:
-    response, headers = web.StreamResponse(), _passed_on(request.headers)
+    response = web.StreamResponse()
+    headers = _passed_on(request.headers)
     ask = partial(aiohttp.request, allow_redirects=False, timeout=FORWARD_TIMEOUT)
     try:
         async with ask(request.method, url, data=body, headers=headers) as answer:

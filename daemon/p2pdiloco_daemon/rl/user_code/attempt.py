@@ -49,7 +49,8 @@ class Attempt:
         self._messages.append(message)
         self._last_text = text
         self._tokens += tokens
-        if self._tools and (calls := message.get("tool_calls")):
+        calls = message.get("tool_calls")
+        if self._tools and calls:
             return self._reply([self._use_tool(call) for call in calls])
         if self._step is None:
             return self.finish()
@@ -62,13 +63,16 @@ class Attempt:
 
     def finish(self) -> Json:
         """Calls the reward functions, and returns the weighted sum of all rewards."""
-        code, of_steps = self._code, math.fsum(self._rewards)
-        scores = [
-            self._add(_only(code.offer(function, self.batch()), function), weight, function)
-            for function, weight in zip(code.reward_funcs, code.reward_weights, strict=True)
-        ]
-        scores += [of_steps] if self._step else []
-        if get_reward := getattr(self._environment, "get_reward", None):
+        code = self._code
+        step_rewards = math.fsum(self._rewards)
+        scores = []
+        for function, weight in zip(code.reward_funcs, code.reward_weights, strict=True):
+            reward = _only(code.offer(function, self.batch()), function)
+            scores.append(self._add(reward, weight, function))
+        if self._step:
+            scores.append(step_rewards)
+        get_reward = getattr(self._environment, "get_reward", None)
+        if get_reward:
             scores.append(self._add(code.call(get_reward), 1.0, get_reward))
         if not self._rewards:
             return {"reward": None}
@@ -112,7 +116,8 @@ class Attempt:
 
         As in TRL, an error is shown to the policy, since it is usually the policy's own fault.
         """
-        name, arguments = call["function"]["name"], call["function"]["arguments"]
+        name = call["function"]["name"]
+        arguments = call["function"]["arguments"]
         try:
             if name not in self._tools:
                 raise ValueError(f"Tool {name} not found.")
@@ -152,7 +157,7 @@ def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
         group, *others = (each.batch() for each in attempts)
         for key in (key for key, value in group.items() if isinstance(value, list)):
             group[key] += [other[key][0] for other in others]
-        with suppress(Exception):  # it is written for one answer, which is what it gets
+        with suppress(Exception):  # The function may handle only one answer, as it gets here.
             pairs = list(zip(alone, code.offer(function, group), strict=True))
             differs = any(not math.isclose(a or 0, b or 0, abs_tol=1e-4) for a, b in pairs)
             if differs and random.getstate() == state:

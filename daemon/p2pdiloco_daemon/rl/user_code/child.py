@@ -87,9 +87,11 @@ class Server:
         line = lines[-1] if lines else None
         cause = f"{type(error).__name__}: {error}"
         if isinstance(error, Misuse):
-            cause, line = str(error), self._line_of(error.culprit)
+            cause = str(error)
+            line = self._line_of(error.culprit)
         elif isinstance(error, SyntaxError) and error.filename == self._path:
-            cause, line = f"SyntaxError: {error.msg}", error.lineno
+            cause = f"SyntaxError: {error.msg}"
+            line = error.lineno
         elif isinstance(error, MemoryError):
             cause = "it needs more memory than rl.code_memory_mb allows"
         is_fatal = isinstance(error, MemoryError) or not isinstance(error, Exception)
@@ -106,7 +108,8 @@ def _load(path: str, digest: str) -> tuple[ModuleType, Script]:
     source = Path(path).read_bytes()
     if hashlib.sha256(source).hexdigest() != digest:
         raise Misuse(f"{path} has been changed, so it is not run; its SHA-256 must be {digest}")
-    sys.modules[MODULE_NAME] = module = ModuleType(MODULE_NAME)
+    module = ModuleType(MODULE_NAME)
+    sys.modules[MODULE_NAME] = module
     module.__file__ = path
     exec(compile(source, path, "exec", dont_inherit=True), vars(module))
     return module, Script(source)
@@ -123,7 +126,8 @@ def _describe(code: UserCode, module: ModuleType, script: Script) -> Json:
     rewards.append(getattr(environment, "get_reward", None))
     if not any(rewards):
         raise Misuse("has neither `step` nor `get_reward`, and no function rewards", code.factory)
-    names, tools = [name_of(each) for each in rewards if each], code.tools_of(environment)
+    names = [name_of(each) for each in rewards if each]
+    tools = code.tools_of(environment)
     weighted = zip_longest(names, code.reward_weights, fillvalue=1.0)
     used = ", ".join(f"{name} times {w:g}" if w != 1 else f"{name}" for name, w in weighted)
     left_out = [
@@ -169,7 +173,8 @@ def main(channel_fd: int, trace_fd: int, memory_mb: int) -> None:
         _limit(resource.RLIMIT_DATA, memory_mb << 20)
     faulthandler.enable(trace_fd, all_threads=False)
     faulthandler.register(signal.SIGALRM, trace_fd, all_threads=False, chain=True)
-    server, channel = Server(), socket.socket(fileno=channel_fd)
+    server = Server()
+    channel = socket.socket(fileno=channel_fd)
     for line in channel.makefile("rb"):
         request = json.loads(line)
         signal.setitimer(signal.ITIMER_REAL, request["timeout_s"])

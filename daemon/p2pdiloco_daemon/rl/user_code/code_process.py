@@ -100,7 +100,8 @@ class CodeProcess:
     def ask(self, request: Mapping[str, object], timeout_s: float | None = None) -> Reply:
         """Returns the process's reply, or raises `EnvironmentFailed` with the cause. The process
         survives a plain exception."""
-        if (child := self._child) is None:
+        child = self._child
+        if child is None:
             raise self.failure("it has been stopped")
         try:
             reply = child.ask(request, timeout_s or self.code.timeout_s)
@@ -124,7 +125,8 @@ class CodeProcess:
 
     def _stop(self) -> None:
         with self._lock:
-            child, self._child = self._child, None
+            child = self._child
+            self._child = None
         if child:
             child.close()
 
@@ -163,7 +165,8 @@ class _Child:
         line = bytearray()
         while not line.endswith(b"\n"):
             self._channel.settimeout(max(deadline - time.monotonic(), 1e-3))
-            if not (data := self._channel.recv(_READ_BYTES)):
+            data = self._channel.recv(_READ_BYTES)
+            if not data:
                 raise ConnectionError
             line += data
             if len(line) > REPLY_BYTES_MAX:

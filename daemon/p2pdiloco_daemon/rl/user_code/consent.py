@@ -67,7 +67,8 @@ async def _says_yes(question: str) -> bool:
     termios.tcflush(0, termios.TCIFLUSH)
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
-    loop, has_line = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    has_line = asyncio.Event()
     loop.add_reader(0, has_line.set)
     try:
         await has_line.wait()

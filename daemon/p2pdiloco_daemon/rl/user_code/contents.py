@@ -20,7 +20,8 @@ from p2pdiloco.data.records import PromptRow
 from p2pdiloco_daemon.workload.code_facts import Contents
 
 CONTENTS_FILE = "contents.json"
-TRAINING, HELD_OUT = "training", "held-out"
+TRAINING = "training"
+HELD_OUT = "held-out"
 
 HELD_OUT_ONE_IN = 10
 HELD_OUT_MAX = 1000
@@ -63,7 +64,8 @@ def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> C
         for row in rows:
             columns |= dict.fromkeys(row)
             task = row if contents.has_environment else row["prompt"]
-            (held_out if split.holds_out(task) else training).add(row)
+            writer = held_out if split.holds_out(task) else training
+            writer.add(row)
     counts = {"num_training_rows": training.num_rows, "num_held_out_rows": held_out.num_rows}
     return contents.model_copy(update={"columns": list(columns), **counts})
 
@@ -78,7 +80,8 @@ class _Split:
     def holds_out(self, task: JsonValue) -> bool:
         text = json.dumps(task, sort_keys=True).encode()
         key = int.from_bytes(blake2b(text, digest_size=8).digest(), "little")
-        self._first = key if self._first is None else self._first
+        if self._first is None:
+            self._first = key
         if key != self._first and key % HELD_OUT_ONE_IN == 0 and len(self._held) < HELD_OUT_MAX:
             self._held.add(key)
         return key in self._held

@@ -72,7 +72,8 @@ class UserCode:
 
     def offer(self, function: Function, keywords: Mapping[str, object]) -> Any:
         """Calls `function` with those of the keywords that it takes."""
-        parameters, offered = inspect.signature(function).parameters, ", ".join(keywords)
+        parameters = inspect.signature(function).parameters
+        offered = ", ".join(keywords)
         if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             keywords = {name: value for name, value in keywords.items() if name in parameters}
         try:
@@ -113,7 +114,8 @@ def _passed_in(script: Script, names: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _functions(names: Mapping[str, Any], name: str, default: list[Function]) -> list[Function]:
-    if (given := names.get(name)) is None:
+    given = names.get(name)
+    if given is None:
         return default
     functions = list(given) if isinstance(given, list | tuple) else [given]
     if not all(map(callable, functions)):

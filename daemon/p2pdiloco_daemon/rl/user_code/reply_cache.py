@@ -71,8 +71,10 @@ class ReplyCache:
     def _play(self, history: History) -> Reply:
         """Sends the process the requests of the history that none of its attempts has seen."""
         unseen = [history]
-        while (before := unseen[-1].before) and before.key not in self._attempts:
+        before = history.before
+        while before and before.key not in self._attempts:
             unseen.append(before)
+            before = before.before
         number = self._attempts.pop(before.key) if before else next(self._numbers)
         try:
             for each in reversed(unseen):
@@ -88,7 +90,8 @@ class ReplyCache:
 
     def _ask(self, history: History, number: int) -> Reply:
         self._on_call()
-        dropped, self._dropped = self._dropped, []
+        dropped = self._dropped
+        self._dropped = []
         own = {"number": number, "seed": history.key.hex(), "forget": dropped}
         reply = self._process.ask({**history.request, **own})
         if abs(reply.reward or 0) > REWARD_MAX:

@@ -48,7 +48,8 @@ def _passed_by(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
         case ast.Assign([ast.Attribute(_, "reward_weights")], value):
             yield "reward_weights", value
         case ast.Call(function, arguments, keywords):
-            name, given = ast.unparse(function), {k.arg or "**": k.value for k in keywords}
+            name = ast.unparse(function)
+            given = {k.arg or "**": k.value for k in keywords}
             if name.endswith("GRPOTrainer"):
                 given |= zip(("model", "reward_funcs"), arguments, strict=False)
             is_trl = name.endswith(("GRPOTrainer", "GRPOConfig"))

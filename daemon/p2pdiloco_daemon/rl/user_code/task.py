@@ -43,7 +43,8 @@ from p2pdiloco_daemon.workload.code_facts import Contents
 
 NO_REWARD = Failed("every reward is None")
 
-TOLD_AT_ONCE, TELL_EVERY_S = 5, 60.0
+TOLD_AT_ONCE = 5
+TELL_EVERY_S = 60.0
 """The first few failures are all logged, and after them at most one per interval."""
 
 logger = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> I
         return
     with closing(OwnTask(rl_of(spec), code_of(spec, files), held_out=held_out)) as task:
         if held_out and task.contents.num_training_rows and not task.contents.num_held_out_rows:
-            raise UserError("the run has too few prompts to hold any out; give it more")
+            raise UserError("the run has too few prompts to hold any out; add more prompts")
         yield task
 
 
@@ -147,7 +148,8 @@ class OwnTask:
         """Returns a seed's row, with None in the columns that only other rows fill, as in a
         dataset."""
         try:
-            contents, is_held_out = self.contents, self._part == HELD_OUT
+            contents = self.contents
+            is_held_out = self._part == HELD_OUT
             num_rows = contents.num_held_out_rows if is_held_out else contents.num_training_rows
             row = read_row(self._folder, self._part, seed % num_rows) if num_rows else {}
         except (OSError, TypeError, ValueError) as error:

@@ -30,7 +30,9 @@ CODE_BYTES_MAX = 1 << 20
 SCHEMA_MEMORY_MB = 2048
 """Extra memory for making the tools' schemas. That imports transformers, which a member's process
 never does."""
-TRIAL_ROWS, TRIAL_TURNS, TRIAL_COLUMNS = 4, 3, 3
+TRIAL_ROWS = 4
+TRIAL_TURNS = 3
+TRIAL_COLUMNS = 3
 """The rows, turns per episode, and columns used as answers in the test. They are few, since the
 code may take seconds per answer."""
 TRIAL_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
@@ -51,8 +53,9 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
     contents = _describe(limited(rl, files, sha256_of(files.code)), inputs)
     if rl.prompts:
         if locate(rl.prompts, inputs.base) is None:
-            raise UserError(f"rl.prompts: {rl.prompts!r:.100} is no file in {inputs.base}")
-        data, needs_prompt = inputs.draft.data, not contents.has_environment
+            raise UserError(f"rl.prompts: {rl.prompts!r:.100} is not a file in {inputs.base}")
+        data = inputs.draft.data
+        needs_prompt = not contents.has_environment
         rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
         contents = write_rows(rows, files.task, contents)
         seeds = _spread(contents.num_training_rows, SAMPLE_SIZE)
@@ -71,7 +74,8 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     Raises UserError if the code fails, or if a second process gives different results for the same
     answers in reverse order.
     """
-    rl, code = rl_of(spec), code_of(spec, files)
+    rl = rl_of(spec)
+    code = code_of(spec, files)
     try:
         with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_unheard)) as task:
             _measure_prompts(spec, task, inputs)
@@ -82,7 +86,7 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
         with closing(OwnTask(rl, code, tell=_unheard)) as again:
             second = [_play(again, case) for case in reversed(cases)][::-1]
     except EnvironmentFailed as error:
-        raise UserError(f"rl.code fails in a trial: {error}") from error
+        raise UserError(f"rl.code fails in a preflight check: {error}") from error
     with suppress(OSError):
         scratch_of(files).rmdir()
     for case, one, other in zip(cases, first, second, strict=True):
@@ -90,7 +94,7 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]
     if not rewards:
         cause = f"for each of {len(cases)} answers {NO_REWARD.reason}"
-        raise UserError(f"rl.code fails in a trial: {cause}")
+        raise UserError(f"rl.code fails in a preflight check: {cause}")
     return CodeFacts(
         name=code.name,
         digest=code.digest,
@@ -105,7 +109,7 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
 def _source(name: str, inputs: DraftInputs) -> bytes:
     path = locate(name, inputs.base)
     if path is None or not path.is_file():
-        raise UserError(f"rl.code: {name!r:.100} is no file in {inputs.base}")
+        raise UserError(f"rl.code: {name!r:.100} is not a file in {inputs.base}")
     try:
         with path.open("rb") as file:
             source = file.read(CODE_BYTES_MAX + 1)
@@ -114,13 +118,14 @@ def _source(name: str, inputs: DraftInputs) -> bytes:
     if not 0 < len(source) <= CODE_BYTES_MAX:
         raise UserError(
             f"rl.code: {shown(path)} must have between 1 and {CODE_BYTES_MAX:,} bytes; data "
-            "belongs into rl.prompts"
+            "belongs in rl.prompts"
         )
     return source
 
 
 def _describe(code: Code, inputs: DraftInputs) -> Contents:
-    follows, passed = inputs.draft.features.follows_trl, _passed_to_trl(code)
+    follows = inputs.draft.features.follows_trl
+    passed = _passed_to_trl(code)
     for each in passed if follows else ():
         if each.key == "reward_funcs" and isinstance(each.scope, ast.Assign | ast.Expr):
             raise UserError(
@@ -167,7 +172,8 @@ def _unread(passed: Sequence[Argument], follows: bool) -> str:
 
 def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
     """Yields the ways in which this code gets other inputs than TRL would give it."""
-    first, source = cases[0][0], code.path.read_bytes()
+    first = cases[0][0]
+    source = code.path.read_bytes()
     if names := task.comparing(first, [answer for seed, answer in cases if seed == first]):
         yield f"{', '.join(names)} gets one completion at a time, and cannot compare a group's"
     if task.contents.tools and b"completion_ids" in source:
@@ -203,9 +209,10 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
     if min(lengths) >= spec.data.sequence_length:
         raise UserError(
             f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
-            f"room for an answer after a prompt of {min(lengths)} tokens or more; give it more"
+            f"room for an answer after a prompt of {min(lengths)} tokens or more; raise it"
         )
-    if num_long := sum(length >= spec.data.sequence_length for length in lengths):
+    num_long = sum(length >= spec.data.sequence_length for length in lengths)
+    if num_long:
         inputs.warnings.append(
             f"{num_long} of {len(lengths)} sampled prompts leave no room for an answer within "
             f"data.sequence_length {spec.data.sequence_length}, and are not trained on"
@@ -231,7 +238,8 @@ def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
 
 
 def _completion(inputs: DraftInputs, message: Message) -> Completion:
-    text, end = str(message["content"]), inputs.tokenizer.eos_token_id
+    text = str(message["content"])
+    end = inputs.tokenizer.eos_token_id
     tokens = inputs.tokenizer.encode(text, add_special_tokens=False)
     return Completion(text, message, (*tokens, end or 0))
 
@@ -253,10 +261,10 @@ def _play(task: OwnTask, case: _Case) -> list[object]:
     seed, completion = case
     dialogue = task.begin(seed)
     played: list[object] = [dialogue.prompt]
-    while not isinstance(last := played[-1], Ended | Failed):
-        played.append(
-            dialogue.truncate() if len(played) > TRIAL_TURNS else dialogue.step(completion)
-        )
+    while not isinstance(played[-1], Ended | Failed):
+        is_over = len(played) > TRIAL_TURNS
+        played.append(dialogue.truncate() if is_over else dialogue.step(completion))
+    last = played[-1]
     if isinstance(last, Failed) and last is not NO_REWARD:
         raise UserError(
             f"rl.code fails on the answer {_shown(completion)} to the prompt "

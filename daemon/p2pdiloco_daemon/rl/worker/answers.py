@@ -131,7 +131,8 @@ class Answers:
         if answer.command.echoes:
             self._send_echo(answer, progress.scored)
         num_tokens = self._send_tokens(answer, progress) if progress.tokens else 0
-        if finish := Finish.STOP if completion.is_stopped else progress.finish:
+        finish = Finish.STOP if completion.is_stopped else progress.finish
+        if finish:
             calls = json.dumps(completion.calls, ensure_ascii=False)
             self._send(Finished(answer.command.id, finish.value, completion.prompt_tokens, calls))
             self.end(progress.id)

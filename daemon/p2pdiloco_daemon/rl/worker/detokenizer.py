@@ -32,7 +32,10 @@ class ChatTools:
     def plain_part(self, text: str) -> str:
         """Returns the start of an unfinished answer that cannot turn out to be part of a call."""
         mark = "" if self.begun else self.format.mark
-        return text[: _before_partial(text.partition(mark)[0], [mark])].rstrip() if mark else ""
+        if not mark:
+            return ""
+        before_mark = text.partition(mark)[0]
+        return text[: _before_partial(before_mark, [mark])].rstrip()
 
     def split(self, text: str) -> tuple[str, list[JsonValue]]:
         """Returns the content of a finished answer, and the functions that it calls."""
@@ -40,7 +43,8 @@ class ChatTools:
         calls = message.get("tool_calls")
         if self.closing and not calls:
             closed = self.format.message(self.begun + text + self.closing, self.tools)
-            if calls := closed.get("tool_calls"):
+            calls = closed.get("tool_calls")
+            if calls:
                 message = closed
         entries = calls if isinstance(calls, list) else []
         return str(message["content"]), [e["function"] for e in entries if isinstance(e, dict)]
@@ -118,12 +122,14 @@ class ModelDetokenizer(Detokenizer):
         if not self.chats:
             raise ValueError(_NO_CHATS)
         asked = json.loads(chat)
-        tools, forced = asked["tools"], asked["forced"]
+        tools = asked["tools"]
+        forced = asked["forced"]
         tokens = self.prompter.chat_prompt(asked["messages"], tools, asked.get("arguments"))
         if not tools:
             return Prompt(tokens)
         tool_format = self.prompter.tool_format
-        if forced and (around := tool_format.around_arguments(forced)):
+        around = tool_format.around_arguments(forced) if forced else None
+        if around:
             begun, closing = around
             tokens += self.prompter.continuation(begun.rstrip(" "))  # a space joins the next token
             calling = ChatTools(tool_format, tools, begun, closing)
@@ -137,7 +143,8 @@ class ModelDetokenizer(Detokenizer):
 def detokenizer_of(task: Task, generation: GenerationConfig | None) -> Detokenizer:
     """Returns the task's detokenizer. A new model's generation settings are only its architecture's
     defaults, and are not used."""
-    spec, manifest = task.spec, task.spec.manifest
+    spec = task.spec
+    manifest = task.spec.manifest
     if spec.data.tokenizer == "bytes":
         return Detokenizer()
     signed = manifest.end_tokens if manifest else None
@@ -169,7 +176,8 @@ class OpenCompletion:
         text = self._decode(self._tokens)
         if any(stop in text for stop in self._stops):
             return self._stop_in(before)
-        return len(tokens), self._finish(text) if is_last else self._show(self._stable(text))
+        new_text = self._finish(text) if is_last else self._show(self._stable(text))
+        return len(tokens), new_text
 
     def token_texts(self, tokens: Sequence[int]) -> list[str]:
         """Returns each token's text, or nothing unless the request asks for that."""
@@ -179,7 +187,7 @@ class OpenCompletion:
         """Cuts at the first token after `before` that completes a stop string."""
         for end in range(before + 1, len(self._tokens) + 1):
             text = self._decode(self._tokens[:end])
-            ends = [place for stop in self._stops if (place := text.find(stop)) >= 0]
+            ends = [text.find(stop) for stop in self._stops if stop in text]
             if ends:
                 break
         self.is_stopped = True

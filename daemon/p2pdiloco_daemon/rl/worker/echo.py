@@ -66,7 +66,8 @@ def spell_alternatives(
 
 def _pieces(detokenizer: Detokenizer, tokens: Sequence[int]) -> list[str]:
     """Returns the text that each token adds. A character goes to the token that completes it."""
-    closing = sorted(detokenizer.end_tokens)[:1]  # `decode` drops it, and so keeps the prompt's own
+    # `decode` drops a final end token. Appending one keeps those that belong to the prompt.
+    closing = sorted(detokenizer.end_tokens)[:1]
     pieces: list[str] = []
     pending: list[int] = []
     for place, token in enumerate(tokens, start=1):

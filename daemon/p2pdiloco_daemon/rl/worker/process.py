@@ -118,7 +118,8 @@ class WallClockRatio:
     """The smoothed ratio of wall time to the engine's clock, which may be CPU time."""
 
     def __init__(self) -> None:
-        self._wall_s = self._engine_s = 0.0
+        self._wall_s = 0.0
+        self._engine_s = 0.0
 
     def observe(self, wall_s: float, engine_s: float) -> None:
         self._wall_s += _SMOOTHING * (wall_s - self._wall_s)
@@ -157,7 +158,8 @@ class RolloutProcess:
         self._num_tokens = 0
         self._busy_s = 0.0
         self._wall_ratio = WallClockRatio()
-        self._load_at = self._speeds_at = clock()
+        self._load_at = clock()
+        self._speeds_at = self._load_at
         self._last_load: EngineLoad | None = None
         self._stopping = False
 
@@ -191,7 +193,7 @@ class RolloutProcess:
                 if not is_out_of_memory(error):
                     raise
             self._engine.shrink()
-            self._control.post(Noted("the rollout worker ran out of memory, and now takes less"))
+            self._control.post(Noted("the rollout worker ran out of memory, and now uses less"))
 
     def _handle(self, command: Command) -> None:
         match command:
@@ -232,7 +234,7 @@ class RolloutProcess:
         }
         is_first = self._engine.version == NO_VERSION
         self._with_room(partial(self._engine.swap, weights, command.version))
-        swap_s = self._clock() - started  # which sets the pause before the next one
+        swap_s = self._clock() - started  # The daemon derives its pause between swaps from this.
         if is_first:
             self._with_room(self._engine.calibrate)
         if self._turns is not None:
@@ -241,7 +243,8 @@ class RolloutProcess:
         self._control.post(Installed(command.version, swap_s))
 
     def _step(self) -> None:
-        started, engine_s = self._clock(), self._engine.busy_s
+        started = self._clock()
+        engine_s = self._engine.busy_s
         for progress in self._with_room(self._engine.step):
             if progress.id in self._answers:
                 self._num_tokens += self._answers.take(progress)
@@ -256,7 +259,8 @@ class RolloutProcess:
 
     def _report_load(self) -> None:
         """Sends a changed load every `LOAD_PERIOD_S`, and before going idle."""
-        now, engine = self._clock(), self._engine
+        now = self._clock()
+        engine = self._engine
         if now < self._load_at and engine.has_work:
             return
         load = EngineLoad(
@@ -271,10 +275,12 @@ class RolloutProcess:
         )
         if load != self._last_load:
             self._control.post(load)
-        self._last_load, self._load_at = load, now + LOAD_PERIOD_S
+        self._last_load = load
+        self._load_at = now + LOAD_PERIOD_S
 
     def _report_speeds(self) -> None:
-        engine, factor = self._engine, self._wall_ratio.factor
+        engine = self._engine
+        factor = self._wall_ratio.factor
         pace = engine.pace.token_s
         self._control.post(
             Speeds(
@@ -322,7 +328,8 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     activate(start.device, is_exact=True)
     engine = _backend(start, task, control)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
-    detokenizer, turns = detokenizer_of(task, engine.model.generation_config), None
+    detokenizer = detokenizer_of(task, engine.model.generation_config)
+    turns = None
     if spec.rl is not None:
         own = _own_task(spec, files, control) if spec.code_digest else None
         transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
@@ -349,7 +356,8 @@ def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
 
 def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
     """Starts vLLM if that was chosen and works here, and otherwise the built-in engine."""
-    spec, wanted = task.spec, Preferences.model_validate_json(start.preferences)
+    spec = task.spec
+    wanted = Preferences.model_validate_json(start.preferences)
     keep_kernels_in(Path(start.directory))
     if start.backend == VLLM:
         try:

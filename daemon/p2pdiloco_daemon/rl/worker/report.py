@@ -49,7 +49,8 @@ class RolloutReport(view.Rollouts):
             case Ready():
                 self.state = view.RolloutState.WAITING
             case Installed():
-                self.state, self.death = view.RolloutState.SERVING, None
+                self.state = view.RolloutState.SERVING
+                self.death = None
                 self.policy_version = event.version
                 self.installs.append((now - event.seconds, now))
             case Asked():
@@ -66,10 +67,13 @@ class RolloutReport(view.Rollouts):
             case EngineLoad():
                 self._take_load(event, now)
             case Died():
-                self.state, self.last_error = view.RolloutState.RESTARTING, event.reason
+                self.state = view.RolloutState.RESTARTING
+                self.last_error = event.reason
                 self.death = event.death or Death(event.reason)
                 self.restarts += 1
-                self.policy_version, self.running, self.waiting = None, 0, 0
+                self.policy_version = None
+                self.running = 0
+                self.waiting = 0
                 self._before_restart = self._totals
             case _:
                 pass
@@ -80,10 +84,12 @@ class RolloutReport(view.Rollouts):
         return view.snapshot(view.Rollouts, self, tokens_per_s=recent / RATE_OVER_S)
 
     def _take_load(self, load: EngineLoad, now: float) -> None:
-        self.running, self.waiting = load.running, load.waiting
+        self.running = load.running
+        self.waiting = load.waiting
         counts = Counter(tokens=load.tokens, drafted=load.drafted, accepted=load.held)
         self._totals = self._before_restart + counts
-        self.tokens, drafted = self._totals["tokens"], self._totals["drafted"]
+        self.tokens = self._totals["tokens"]
+        drafted = self._totals["drafted"]
         self.draft_acceptance = self._totals["accepted"] / drafted if drafted else None
         self._samples.append((now, self.tokens))
         self._forget(now)
@@ -104,7 +110,7 @@ class RecentEpisodes:
             self.newest_first.appendleft(_episode(event))
         elif isinstance(event, Installed):
             while self.newest_first and self.newest_first[0].step > event.version:
-                self.newest_first.popleft()  # a rollback has undone it
+                self.newest_first.popleft()  # The model has reverted to before this step.
 
 
 def _episode(told: Transcribed) -> Episode:

@@ -159,7 +159,8 @@ class LocalWorker(Worker):
             case Installed():
                 if message.version != self._held_version:
                     self._held.clear()
-                self.version = self._held_version = message.version
+                self.version = message.version
+                self._held_version = message.version
             case Speeds():
                 self._speeds = message
             case _:
@@ -172,7 +173,8 @@ class LocalWorker(Worker):
 
     def _fail_pending(self, reason: str) -> None:
         """Fails all requests after the process has exited. Held turns are kept."""
-        self.version = self._speeds = None
+        self.version = None
+        self._speeds = None
         for number in list(self._waiting):
             self._resolve(RequestRefused(number, reason, is_busy=True))
 
@@ -207,7 +209,8 @@ class LocalWorker(Worker):
     async def _check(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
     ) -> list[Verdict]:
-        worker, waiting = self._serving_child(), []
+        worker = self._serving_child()
+        waiting = []
         try:
             for index, episode in enumerate(episodes):
                 number, reply = self._new_request()
@@ -223,7 +226,8 @@ class LocalWorker(Worker):
 
     def _new_request(self) -> tuple[int, asyncio.Future[_Reply]]:
         number = next(self._ids)
-        future = self._waiting[number] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[_Reply] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = future
         return number, future
 
     def _cancel(self, number: int) -> None:

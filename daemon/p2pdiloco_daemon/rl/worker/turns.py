@@ -110,8 +110,10 @@ class Turns:
 
     @torch.inference_mode()
     def _verdict(self, command: Check, episode: Episode) -> Verdict:
-        rules, engine = self._rulebook(command.step), self._engine
-        refusal = (check_transcript if command.ended else check_history)(episode, rules)
+        rules = self._rulebook(command.step)
+        engine = self._engine
+        check = check_transcript if command.ended else check_history
+        refusal = check(episode, rules)
         if refusal or not command.replayed:
             return Verdict.of(refusal)
         if rules.is_tolerant:

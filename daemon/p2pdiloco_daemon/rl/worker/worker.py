@@ -190,7 +190,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         if len(self._answers) >= ANSWERS_MAX or is_too_large:
             raise RolloutsFull(f"{len(self._answers)} answers are in work; ask again later")
         number = next(self._ids)
-        self._answers[number] = answer = Answer()
+        answer = Answer()
+        self._answers[number] = answer
         child.send(replace(question, id=number))
         self._on_event(Asked(number))
         self._questions_bytes += num_bytes
@@ -209,7 +210,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def _report_crash(self, death: Death, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", death.reason, restart_in_s)
         self._on_event(Died(death.reason, restart_in_s, death=death))
-        self._num_crashes += self._kill_reason is None  # a rest is none
+        if self._kill_reason is None:  # An end that `rest` has caused is not a crash.
+            self._num_crashes += 1
         if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
             logger.warning("the rollout worker keeps failing, so it no longer tries vLLM")
             self._options = replace(self._options, backend=TORCH)
@@ -248,7 +250,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
             case Noted() if message.text:
                 logger.warning("%s", message.text)
             case Ready():
-                child.is_ready, self.chats = True, message.chats
+                child.is_ready = True
+                self.chats = message.chats
                 self.length_max = message.length_max
                 logger.info("%s generates on %s, %s", self.name, message.device, message.plan)
             case _:
@@ -262,13 +265,16 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     async def _run_alongside(self, child: Child[Command]) -> None:
         """Installs the newest policy, at a limited rate."""
-        self._installed, self._is_installing = asyncio.Queue(), False
+        self._installed = asyncio.Queue()
+        self._is_installing = False
         served: Policy | None = None
-        spec, loop = self._options.spec, asyncio.get_running_loop()
+        spec = self._options.spec
+        loop = asyncio.get_running_loop()
         await asyncio.sleep(self._rests_until - loop.time())
         while True:
             policy = self._options.newest() if child.is_ready else None
-            started, pause_s = loop.time(), RL_POLL_S if spec.rl else POLL_S
+            started = loop.time()
+            pause_s = RL_POLL_S if spec.rl else POLL_S
             if policy is not None and (served is None or not policy.is_same(served)):
                 self._invalidate_on_fork(policy)
                 await loop.run_in_executor(self._executor, self._copy, policy)
@@ -276,7 +282,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 self._is_installing = True
                 installed = await self._installed.get()
                 self._is_installing = False
-                served = self._policy = policy
+                served = policy
+                self._policy = policy
                 if not spec.rl:
                     earned_s = 0.0 if spec.adapter else installed.seconds / REFRESH_SHARE_MAX
                     pause_s = started + max(REFRESH_S, earned_s) - loop.time()

@@ -45,7 +45,8 @@ class ConcurrencyLimit:
         if self._turns < CYCLE:
             return
         hit_rate = self._hits / self._turns
-        self._hits, self._turns = 0.0, 0
+        self._hits = 0.0
+        self._turns = 0
         if use < USE_LOW:
             self.size += INCREASE
         elif use > USE_HIGH and hit_rate < HIT_LOW:

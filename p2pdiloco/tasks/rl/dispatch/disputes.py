@@ -68,10 +68,12 @@ class Disputes:
         That machine is the peer after `PEER_DIFFERS`, and this one after `FAILS_HERE`.
         """
         if finding is not Finding.AGREES:
-            if (key := hash((peer, subject))) in self._subjects:
+            key = hash((peer, subject))
+            if key in self._subjects:
                 return False
             self._subjects.append(key)
-        sums = self._sums[peer] = self._sums.pop(peer, _Sums())
+        sums = self._sums.pop(peer, _Sums())
+        self._sums[peer] = sums  # Reinserting keeps the least recently seen peer first.
         if len(self._sums) > WORKERS_MAX:
             del self._sums[next(iter(self._sums))]
         theirs, ours = finding.value
@@ -83,6 +85,7 @@ class Disputes:
             sums.theirs = 0.0
             return True
         is_failing = finding is Finding.FAILS_HERE and sums.ours == DISPUTES_MAX
-        return is_failing and all(
-            s.ours or now > s.scored_at + VOUCHED_S for s in self._sums.values()
+        is_vouched_for = any(
+            not each.ours and now <= each.scored_at + VOUCHED_S for each in self._sums.values()
         )
+        return is_failing and not is_vouched_for

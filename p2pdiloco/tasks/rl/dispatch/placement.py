@@ -268,7 +268,8 @@ class Placement:
             yield from self._requeue(trajectory, event.reason, now)
 
     def _turn_revoked(self, event: TurnRevoked, now: float) -> Iterator[Action]:
-        trajectory, turn = self._trajectory(event.turn), event.turn.turn
+        trajectory = self._trajectory(event.turn)
+        turn = event.turn.turn
         if (
             trajectory is None
             or trajectory.stage is TrajectoryStage.GIVEN_UP
@@ -277,11 +278,12 @@ class Placement:
             return
         if trajectory.worker is not None:
             present = turn_id(self.step, trajectory)
-            yield Withdraw(trajectory.worker, present, "an earlier turn was not true")
+            yield Withdraw(trajectory.worker, present, "an earlier turn failed verification")
         self._forget(trajectory)
-        trajectory.turn, trajectory.tries = turn, 0
+        trajectory.turn = turn
+        trajectory.tries = 0
         trajectory.prompt_tokens = event.num_tokens
-        yield from self._requeue(trajectory, "it was not true", now)
+        yield from self._requeue(trajectory, "it failed verification", now)
 
     def _on_progress(self, held: Held, worker: PeerId | None, now: float) -> Iterator[Action]:
         """Advances the trajectory to a reported turn, or withdraws that turn if it is stale."""
@@ -309,7 +311,9 @@ class Placement:
         self, trajectory: Trajectory, held: Held, worker: PeerId | None, now: float
     ) -> Iterator[Action]:
         """Moves the trajectory to the turn and stage of `held`."""
-        turn, before, holding = held.turn.turn, trajectory.turn, held.holding
+        turn = held.turn.turn
+        before = trajectory.turn
+        holding = held.holding
         if turn > before:
             trajectory.tries = 0
         trajectory.turn = turn
@@ -327,7 +331,8 @@ class Placement:
         if holding is not Holding.ACTING or turn > before:
             trajectory.prompt_tokens = held.num_tokens
         if holding is Holding.READY:
-            trajectory.stage, trajectory.since = TrajectoryStage.WAITING, now
+            trajectory.stage = TrajectoryStage.WAITING
+            trajectory.since = now
             self._new_waiting.add(trajectory.id)
             if worker in self._replicas:
                 self._set_home(trajectory, worker)
@@ -382,7 +387,8 @@ class Placement:
         """Requeues the turn, or gives up after `TRIES_MAX`."""
         self._leave(trajectory, now)
         trajectory.num_tokens = trajectory.prompt_tokens
-        trajectory.stage, trajectory.since = TrajectoryStage.WAITING, now
+        trajectory.stage = TrajectoryStage.WAITING
+        trajectory.since = now
         self._new_waiting.add(trajectory.id)
         self._set_home(trajectory, None)
         trajectory.computed = 0
@@ -404,7 +410,8 @@ class Placement:
         if replica is not None:
             replica.left(trajectory.id, now)
             self._new_replicas.add(replica.name)
-        trajectory.worker = trajectory.deadline = None
+        trajectory.worker = None
+        trajectory.deadline = None
 
     def _set_home(self, trajectory: Trajectory, worker: PeerId | None) -> None:
         """Sets the trajectory's home, and removes it from the residents of other replicas."""
@@ -450,7 +457,11 @@ class Placement:
         if self._rules.form == "swarm":
             form = Swarm(self._rules.order, replicas, len(waiting), now)
         queues = self._queues(waiting, now)
-        new = [i for i, q in enumerate(queues) if q[0].need.trajectory in self._new_waiting]
+        new = [
+            index
+            for index, queue in enumerate(queues)
+            if queue[0].need.trajectory in self._new_waiting
+        ]
         for candidate, replica in pairs(queues, replicas, form, new, self._new_replicas):
             yield from self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
@@ -469,12 +480,13 @@ class Placement:
         return [*resumed, *new.values()]
 
     def _candidate(self, trajectory: Trajectory, now: float) -> Candidate:
-        waited = now - trajectory.since
+        waited_s = now - trajectory.since
+        is_overdue = trajectory.turn > 0 and waited_s > self._rules.wait_s_max
         return Candidate(
             self._need(trajectory),
             trajectory.home,
             self.expectations.turns(trajectory.group),
-            waited if trajectory.turn > 0 and waited > self._rules.wait_s_max else 0.0,
+            waited_s if is_overdue else 0.0,
         )
 
     def _place(self, trajectory: Trajectory, replica: Replica, now: float) -> Iterator[Place]:
@@ -482,7 +494,8 @@ class Placement:
         computed = trajectory.computed if trajectory.home == replica.name else 0
         expected_s = max(replica.turn_s(need, now), replica.cycle_s)
         replica.place(need, computed, now)
-        trajectory.stage, trajectory.since = TrajectoryStage.GENERATING, now
+        trajectory.stage = TrajectoryStage.GENERATING
+        trajectory.since = now
         trajectory.worker = replica.name
         self._set_home(trajectory, replica.name)
         if replica.name not in self._installing:

@@ -102,7 +102,8 @@ class Replica:
         self.residents: set[int] = set()
         """The trajectories whose latest turn was here, and whose next one will probably be."""
         self._active: dict[int, _Active] = {}
-        self._own_tokens = self._later_tokens = 0.0
+        self._own_tokens = 0.0
+        self._later_tokens = 0.0
         self._groups: Counter[int] = Counter()
         """Active trajectories of each group that has any."""
         self._group_tokens = 0
@@ -111,7 +112,8 @@ class Replica:
         self._prefilled_at = 0.0
 
     def reported(self, load: Load, rtt_s: float) -> None:
-        self.load, self.rtt_s = load, rtt_s
+        self.load = load
+        self.rtt_s = rtt_s
         self._token_s = {}
 
     @property

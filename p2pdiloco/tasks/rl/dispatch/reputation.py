@@ -11,10 +11,12 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.tasks.rl.tolerance import EVIDENCE_MAX
 
-FAILED_S, FAILED_MAX_S = 1.0, 120.0
+FAILED_S = 1.0
+FAILED_MAX_S = 120.0
 """The first and the longest backoff after a failed request. A worker needs a few seconds to
 restart."""
-LIED_S, LIED_MAX_S = 600.0, 4 * 3600.0
+LIED_S = 600.0
+LIED_MAX_S = 4 * 3600.0
 """The first and longest suspension for an invalid turn or a timeout."""
 WORKERS_MAX = 1024
 """Beyond this many records, the one with the fewest turns is evicted."""

@@ -27,7 +27,12 @@ from typing import Literal, Protocol, TypeAlias
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 
-WAITING, TURNS, CACHE, IN_FLIGHT = 1e6, -1e3, 1e2, -1e-2
+WAITING = 1e6
+TURNS = -1e3
+CACHE = 1e2
+IN_FLIGHT = -1e-2
+"""The weights of the four terms of WAR's score."""
+
 USE_PRESSED = 0.7
 """Above this cache utilization a replica is short of memory."""
 
@@ -119,8 +124,9 @@ class Swarm:
         history = need.num_tokens - need.group_tokens
         is_cached = cached > need.group_tokens + history / 2
         resumes = 0.5 * (history > 0) * (1 + is_cached)
-        use = self.order == "by use" and replica.use > USE_PRESSED
-        turns_left = -need.turns_left if use or self.order == "short first" else need.turns_left
+        is_pressed = self.order == "by use" and replica.use > USE_PRESSED
+        prefers_short = is_pressed or self.order == "short first"
+        turns_left = -need.turns_left if prefers_short else need.turns_left
         return candidate.overdue_s, resumes, turns_left, cached / need.num_tokens
 
     def fits(self, candidate: Candidate, replica: Replica) -> bool:
@@ -151,7 +157,8 @@ class Swarm:
         return penalized_s(replica) <= min(map(penalized_s, self.replicas))
 
     def _completion_s(self, candidate: Candidate, replica: Replica) -> float:
-        ahead, is_home = self.num_waiting / len(self.replicas), candidate.home == replica.name
+        ahead = self.num_waiting / len(self.replicas)
+        is_home = candidate.home == replica.name
         return replica.completion_s(candidate.need, ahead, self.now, is_home=is_home)
 
 
@@ -171,7 +178,8 @@ def pairs(
     passes therefore repeat until one has placed nothing, and every refused turn has been offered to
     all replicas.
     """
-    offers = [set(range(len(queues)) if r.name in new_replicas else new_queues) for r in replicas]
+    all_queues = range(len(queues))
+    offers = [set(all_queues if each.name in new_replicas else new_queues) for each in replicas]
     while True:
         rankings = [
             _Ranking(queues, sorted(offer), replica, form)
@@ -242,14 +250,18 @@ class _Ranking:
 
     def rank(self) -> None:
         """Recomputes the ranking after a placement."""
-        replica, form, num_free = self.replica, self._form, self.replica.num_free
-        self._ranked = sorted(
-            (form.rank(self._queues[index][0], replica), num_free, -index)
-            for index in self._indexes
-            if num_free > 0 and self._queues[index]
-            if index not in self._refused[self._queues[index][0].is_new]
-            if form.fits(self._queues[index][0], replica)
-        )
+        num_free = self.replica.num_free
+        self._ranked = []
+        if num_free <= 0:
+            return
+        for index in self._indexes:
+            if not self._queues[index]:
+                continue
+            candidate = self._queues[index][0]
+            is_refused = index in self._refused[candidate.is_new]
+            if not is_refused and self._form.fits(candidate, self.replica):
+                self._ranked.append((self._form.rank(candidate, self.replica), num_free, -index))
+        self._ranked.sort()
 
     def refuse(self) -> None:
         """Drops the best pair, and after `REFUSALS_MAX` all of its kind (new or resumed)."""

@@ -118,7 +118,8 @@ class ShareAssignment:
         ignored. The `unreachable` members get no groups at first, since the step may end before
         they count as gone.
         """
-        self._inner_steps, self._unreachable = inner_steps, unreachable
+        self._inner_steps = inner_steps
+        self._unreachable = unreachable
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
         self._unassigned = set(groups).difference(*self._taken_before.values())
         self._members: dict[PeerId, _Member] = {}
@@ -138,12 +139,15 @@ class ShareAssignment:
                 self._assign(learners, now)
             case ShareTaken(peer, groups):
                 member = self._members[peer]
-                member.sending = member.needs_share = member.refuses = False
+                member.sending = False
+                member.needs_share = False
+                member.refuses = False
                 member.pending -= set(groups)
                 member.shares.append(set(groups))
             case ShareFailed(peer):
                 member = self._members[peer]
-                member.sending, member.retry_at = False, now + RETRY_S
+                member.sending = False
+                member.retry_at = now + RETRY_S
             case _:
                 assert_never(event)
         return list(self._offers(now))
@@ -159,8 +163,11 @@ class ShareAssignment:
             self._members[peer] = member
         elif member.life != learner.life:
             member.pending |= member.release_untrained(self._inner_steps)
-            member.life, member.offered_at, member.refuses = learner.life, now, False
-        member.seen_at, member.steps = now, learner.steps
+            member.life = learner.life
+            member.offered_at = now
+            member.refuses = False
+        member.seen_at = now
+        member.steps = learner.steps
 
     def _reclaim(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
         """Reclaims the groups of absent and refusing members."""

@@ -26,7 +26,8 @@ class DispatcherTimeout:
         """
         seen = (version, dispatcher, signs)
         if seen != self._seen or signs is None:
-            self._seen, self._since = seen, now
+            self._seen = seen
+            self._since = now
         if now - self._since < PATIENCE_S:
             return False
         self._since = now

@@ -9,7 +9,8 @@ from p2pdiloco.tasks.rl.dispatch.turns import Holding, Step, TurnId
 
 FOLLOW = 0.3
 """The weight of the newest observation in the moving averages (WAR's alpha)."""
-TURNS_PRIOR, NEW_TOKENS_PRIOR = 4.0, 128.0
+TURNS_PRIOR = 4.0
+NEW_TOKENS_PRIOR = 128.0
 """The estimates before the step's first observation."""
 
 
@@ -126,12 +127,12 @@ class Expectations:
 
 def trajectories_of(step: Step, now: float) -> list[Trajectory]:
     """Returns the step's trajectories in their initial state."""
-    return [
-        Trajectory(index, group, num_tokens, num_tokens, now)
-        for index in range(step.num_trajectories)
-        for group in [index // step.group_size]
-        for num_tokens in [step.prompt_tokens[group]]
-    ]
+    trajectories = []
+    for index in range(step.num_trajectories):
+        group = index // step.group_size
+        num_tokens = step.prompt_tokens[group]
+        trajectories.append(Trajectory(index, group, num_tokens, num_tokens, now))
+    return trajectories
 
 
 def turn_id(step: Step, trajectory: Trajectory) -> TurnId:

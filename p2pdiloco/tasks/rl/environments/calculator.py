@@ -14,7 +14,8 @@ def calculator(argument: str) -> str:
     parts = _SUM.fullmatch(argument)
     if parts is None:
         return "not a sum"
-    a, b = int(parts[1]), int(parts[3])
+    a = int(parts[1])
+    b = int(parts[3])
     return str({"+": a + b, "-": a - b, "*": a * b}[parts[2]])
 
 

@@ -68,21 +68,22 @@ class ReasoningGym:
                 f" all nodes, got {found}; install it with {install_command(_REQUIREMENT)}"
             )
         self._create: Callable[..., _Dataset] = reasoning_gym.create_dataset
-        self._name, self._settings = name, dict(settings or {})
+        self._name = name
+        self._settings = dict(settings or {})
         try:
             dataset = self._dataset(0)
         except (ValueError, TypeError, AssertionError) as error:
-            raise UserError(f"reasoning-gym does not make {name!r}: {error}") from error
+            raise UserError(f"reasoning-gym cannot generate {name!r} tasks: {error}") from error
         if name in UNREPEATABLE:
             raise UserError(
-                f"{name!r} does not make the same questions of a seed in every process; choose"
-                " another generator: all nodes must be asked the same"
+                f"{name!r} does not make the same questions from a seed in every process, but all"
+                " nodes need the same questions; choose another generator"
             )
         plain = reasoning_gym.factory.ProceduralDataset.score_answer
         if type(dataset).score_answer is not plain and name not in SCORERS_READ:
             raise UserError(
-                f"{name!r} does more with an answer than compare it; choose another generator:"
-                " answers of peers are scored here"
+                f"{name!r} does more with an answer than compare it, which is unsafe for answers"
+                " from other members; choose another generator"
             )
 
     def begin(self, seed: int) -> Environment:

@@ -38,7 +38,8 @@ class Sums:
 
     def begin(self, seed: int) -> Environment:
         rng = random.Random(f"sums {seed}")
-        a, b = rng.randint(0, self.largest), rng.randint(0, self.largest)
+        a = rng.randint(0, self.largest)
+        b = rng.randint(0, self.largest)
         return _Question(f"{a}+{b}=", a + b)
 
 

@@ -371,7 +371,7 @@ def test_a_step_that_runs_out_of_memory_is_repeated_with_less(
     monkeypatch.setattr(stage.engine, "run", run)
     messages = stage.play(submit(2))
     assert tokens(messages) == wanted
-    assert Noted("the rollout worker ran out of memory, and now takes less") in messages
+    assert Noted("the rollout worker ran out of memory, and now uses less") in messages
 
 
 def test_the_calibration_does_not_count_as_the_time_of_an_install(

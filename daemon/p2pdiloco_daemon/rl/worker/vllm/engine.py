@@ -77,12 +77,18 @@ class VllmEngine:
         """Starts a server with the checkpoint of `model`, which has an adapter. `swap` must come
         before the first request."""
         self.model = model.eval().requires_grad_(False)
-        self.dtype, self.referee = dtype, NoTieBreaker(model)
-        self.version = self.num_drafted = self.num_held = self.cache_tokens = 0
-        self.busy_s = self._window_s = 0.0
+        self.dtype = dtype
+        self.referee = NoTieBreaker(model)
+        self.version = 0
+        self.num_drafted = 0
+        self.num_held = 0
+        self.cache_tokens = 0
+        self.busy_s = 0.0
+        self._window_s = 0.0
         self._costs = CostTable(widths=(1,))
         self.pace = Pace(self._costs)
-        self._limits, self._clock = limits, clock
+        self._limits = limits
+        self._clock = clock
         self.length_max = min(length_max, num_positions(model))
         self._waiting: deque[Running] = deque()
         self._running: dict[Running, asyncio.Task[None]] = {}
@@ -166,8 +172,9 @@ class VllmEngine:
         self._run(self._until_arrival())
         for task in self._running.values():
             if task.done():
-                task.result()  # only a failure leaves it here
-        progress, self._unreported = self._unreported, []
+                task.result()  # A task that succeeds removes itself, so this raises.
+        progress = self._unreported
+        self._unreported = []
         self._observe(batch, sum(len(each.tokens) for each in progress), self._clock() - started)
         return progress
 
@@ -212,20 +219,24 @@ class VllmEngine:
 
     async def _stream(self, running: Running) -> None:
         """Streams one completion. Its last tokens are held back until the usage has arrived."""
-        is_whole, last = len(running.tokens) == len(running.request.prompt), tuple[Token, ...]()
+        is_whole = len(running.tokens) == len(running.request.prompt)
+        last = tuple[Token, ...]()
         async with aclosing(self._server.complete(running)) as events:
             async for event in events:
                 for choice in event["choices"]:
-                    ids, logprobs = choice["token_ids"], choice["logprobs"]["token_logprobs"]
+                    ids = choice["token_ids"]
+                    logprobs = choice["logprobs"]["token_logprobs"]
                     new = tuple(map(Token, ids, logprobs, repeat(self.version)))
                     if choice["finish_reason"]:
                         last = new
                     else:
                         running.commit(ids)
                         self._report(Progress(running.request.id, new))
-                if is_whole and (cached := event.get("usage", {}).get("prompt_tokens_details")):
+                cached = event.get("usage", {}).get("prompt_tokens_details") if is_whole else None
+                if cached:
                     running.num_reused = cached["cached_tokens"]
-        if (finish := running.commit([token.token for token in last])) is None:
+        finish = running.commit([token.token for token in last])
+        if finish is None:
             raise VllmFailed("vLLM ended a completion early")
         del self._running[running]
         self._report(Progress(running.request.id, last, finish, running.num_reused))
@@ -255,7 +266,8 @@ class VllmEngine:
         if self._window_s >= _WINDOW_S or not self.has_work:
             if batch and self._window_tokens:
                 self.pace.decoded(batch, self._window_tokens, self._window_s)
-            self._window_s, self._window_tokens = 0.0, 0
+            self._window_s = 0.0
+            self._window_tokens = 0
             self._read_metrics()
 
     def _read_metrics(self) -> None:

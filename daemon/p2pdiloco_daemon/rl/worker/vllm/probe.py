@@ -66,7 +66,8 @@ def _errors(
 
 def _random_adapter(model: PreTrainedModel) -> dict[str, Tensor]:
     """Returns random values for the adapter's B matrices, which are zero in a new adapter."""
-    [adapter], generator = model.peft_config, torch.Generator().manual_seed(0)
+    [adapter] = model.peft_config
+    generator = torch.Generator().manual_seed(0)
     weights = {}
     for name, layer in model.named_modules():
         if hasattr(layer, "base_layer"):

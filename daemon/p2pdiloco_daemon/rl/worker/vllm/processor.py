@@ -26,7 +26,8 @@ class KeyedSampling(LogitsProcessor):  # type: ignore[misc]
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         self._rules.pop(req_idx, None)
-        if given := (sampling_params.extra_args or {}).get("p2pdiloco"):  # vLLM's warm-up has none
+        given = (sampling_params.extra_args or {}).get("p2pdiloco")
+        if given:  # vLLM's warm-up requests have no such argument.
             trajectory, sampling = json.loads(given)
             self._rules[req_idx] = (Sampling(**sampling), trajectory)
         return req_idx in self._rules
@@ -37,9 +38,11 @@ class KeyedSampling(LogitsProcessor):  # type: ignore[misc]
         A request has one row for each draft token. A row's `pos` is the position of the preceding
         token.
         """
-        slots, positions = ctx.expanded_idx_mapping.tolist(), ctx.pos.tolist()
+        slots = ctx.expanded_idx_mapping.tolist()
+        positions = ctx.pos.tolist()
         rows = [row for row, slot in enumerate(slots) if slot in self._rules]
-        samplings, keys = [], []
+        samplings = []
+        keys = []
         for row in rows:
             sampling, trajectory = self._rules[slots[row]]
             samplings.append(sampling)

@@ -67,7 +67,8 @@ class Server:
     def __init__(self, command: Sequence[str], directory: Path, device: torch.device) -> None:
         """Starts the server. `directory` is recreated for the processor, the socket and the log."""
         _lay_out(directory)
-        self._directory, self._log = directory, directory / "vllm.log"
+        self._directory = directory
+        self._log = directory / "vllm.log"
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [*command, *_OPTIONS],
@@ -214,7 +215,8 @@ class Server:
 
 def _only(device: torch.device) -> dict[str, str]:
     """Returns the variables that hide every other GPU, or all of them from a worker on the CPU."""
-    listed, index = os.environ.get("CUDA_VISIBLE_DEVICES"), device.index or 0
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    index = device.index or 0
     own = listed.split(",")[index] if listed else str(index)
     return {"CUDA_VISIBLE_DEVICES": own if device.type == "cuda" else ""}
 
