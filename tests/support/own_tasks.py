@@ -11,8 +11,8 @@ from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.rl.user_code.code_process import Code
+from p2pdiloco_daemon.rl.user_code.preflight import write_task
 from p2pdiloco_daemon.rl.user_code.task import limited
-from p2pdiloco_daemon.rl.user_code.trial import write_task
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ROWS = ({"prompt": "1+1=", "answer": "2"},)

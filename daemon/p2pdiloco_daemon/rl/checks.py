@@ -12,7 +12,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.model_formats import format_name
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
 from p2pdiloco_daemon.limits.worker_needs import rollout_device
-from p2pdiloco_daemon.rl.user_code.trial import try_task, write_task
+from p2pdiloco_daemon.rl.user_code.preflight import try_task, write_task
 from p2pdiloco_daemon.workload.checks import DraftInputs, WorkloadChecks
 from p2pdiloco_daemon.workload.code_facts import CodeFacts
 

@@ -30,12 +30,12 @@ CODE_BYTES_MAX = 1 << 20
 SCHEMA_MEMORY_MB = 2048
 """Extra memory for making the tools' schemas. That imports transformers, which a member's process
 never does."""
-TRIAL_ROWS = 4
-TRIAL_TURNS = 3
-TRIAL_COLUMNS = 3
+TEST_ROWS = 4
+TEST_TURNS = 3
+TEST_COLUMNS = 3
 """The rows, turns per episode, and columns used as answers in the test. They are few, since the
 code may take seconds per answer."""
-TRIAL_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
+TEST_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
 """An untrained policy writes such things. The row's own values are tried too."""
 PROMPTS_MEASURED = 64
 
@@ -196,7 +196,7 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
             'rl.code has tools, which need a model with a chat template and rl.format = "chat"'
         )
     num_rows = task.contents.num_training_rows
-    count = TRIAL_ROWS if task.contents.has_environment else PROMPTS_MEASURED
+    count = TEST_ROWS if task.contents.has_environment else PROMPTS_MEASURED
     lengths = []
     for seed in _spread(num_rows, count):
         dialogue = task.begin(seed)
@@ -226,11 +226,11 @@ def _spread(num_rows: int, count: int) -> Sequence[int]:
 
 def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
     """Yields the test cases: fixed answers, each row's own values, and calls of each tool."""
-    seeds = _spread(task.contents.num_training_rows, TRIAL_ROWS)
+    seeds = _spread(task.contents.num_training_rows, TEST_ROWS)
     for seed in seeds:
         row = task.row_of(seed)
         values = [str(value)[:200] for name, value in row.items() if name != "prompt"]
-        for text in dict.fromkeys([*TRIAL_ANSWERS, *values[:TRIAL_COLUMNS]]):
+        for text in dict.fromkeys([*TEST_ANSWERS, *values[:TEST_COLUMNS]]):
             yield seed, _completion(inputs, {"role": "assistant", "content": text})
     for seed, tool in product(seeds[:2], task.contents.tools):
         message: Message = {"role": "assistant", "content": "", "tool_calls": [_call_of(tool)]}
@@ -262,7 +262,7 @@ def _play(task: OwnTask, case: _Case) -> list[object]:
     dialogue = task.begin(seed)
     played: list[object] = [dialogue.prompt]
     while not isinstance(played[-1], Ended | Failed):
-        is_over = len(played) > TRIAL_TURNS
+        is_over = len(played) > TEST_TURNS
         played.append(dialogue.truncate() if is_over else dialogue.step(completion))
     last = played[-1]
     if isinstance(last, Failed) and last is not NO_REWARD:
