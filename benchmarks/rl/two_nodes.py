@@ -82,7 +82,8 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float]]:
         for node in swarm.nodes.values():
             assert node.is_alive, node.words()
             if status := node.status():
-                assert not any("not true" in e["text"] for e in status["events"]), node.words()
+                said = "\n".join(event["text"] for event in status["events"])
+                assert "not true" not in said and "failed verification" not in said, node.words()
                 for step, reward in status["reward_curve"]:
                     shares[step][node.name] = reward
                 version = max([version, *(each["version"] for each in status["fragments"])])

@@ -20,6 +20,7 @@ from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import cli_command
+from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -148,7 +149,7 @@ def test_an_rl_demo_runs_its_reward_file_and_names_chance(
     assert demo.returncode == 0 and outcome["anchors_identical"]
     assert outcome["reward_by_chance"] == chance and words in outcome["sample"]
     assert outcome["reward_without_tools"] == without_tools
-    assert not any("not true" in log.read_text() for log in (tmp_path / "demo").glob("*.log"))
+    assert not any(is_accusation(log.read_text()) for log in (tmp_path / "demo").glob("*.log"))
 
 
 @pytest.mark.parametrize(("strategy", "merges"), [("gossip", 6), ("factored", 2)])

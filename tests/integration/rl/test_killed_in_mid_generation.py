@@ -13,6 +13,7 @@ from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from tests.support.accusations import ACCUSATIONS
 
 pytestmark = [
     pytest.mark.loopback,
@@ -32,7 +33,7 @@ turns_max = 3
 answer_tokens_max = 3
 replayed_share = 1.0
 """
-BLAME = ("not true", "is banned", "has not given a turn", "given up", "are not learnt from")
+BLAME = (*ACCUSATIONS, "is banned", "timed out on a turn", "given up", "are not learnt from")
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from tiny_checkpoint import write_checkpoint
 from benchmarks.harness.daemons import BootstrapProcess, Daemon, NodeProcess, wait_until
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.cli.main import main
+from tests.support.accusations import is_accusation
 
 pytestmark = [
     pytest.mark.loopback,
@@ -77,7 +78,7 @@ def test_members_that_agree_learn_and_others_run_nothing(tmp_path: Path) -> None
         cause = re.compile(r"rewards\.py, line [56]: it took more than 1 s")
         wait_until("a hang", lambda: any(cause.search(node.words()) for node in nodes))
         for node in nodes:
-            assert "not true" not in json.dumps(node.get()["events"])
+            assert not is_accusation(json.dumps(node.get()["events"]))
         assert "/boot/" not in (tmp_path / "loaded").read_text()
     finally:
         for daemon in started:

@@ -12,6 +12,7 @@ from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
 from benchmarks.harness.small_run import SPEC_0_1
 from benchmarks.harness.swarm import settle_on_one_lineage
 from p2pdiloco_daemon.status.view import JsonObject
+from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -93,4 +94,4 @@ def test_a_swarm_learns_from_rollouts_whoever_is_killed(nodes: list[NodeProcess]
         status = node.get()
         assert status["tokens"]["adds_up"], json.dumps(status["tokens"])
         said = [event["text"] for event in status["events"]]
-        assert not [text for text in said if "not true" in text]
+        assert not [text for text in said if is_accusation(text)]

@@ -11,6 +11,7 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco.display import short_id
 from p2pdiloco.tasks.rl.checks import Reason
+from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -27,7 +28,7 @@ CHEAT = Executed((sys.executable, "-m", "benchmarks.rl.cheat"))
 
 def accusations(node: NodeProcess) -> list[str]:
     assert node.is_alive, node.words()
-    return [line for line in node.words().splitlines() if "not true" in line]
+    return [line for line in node.words().splitlines() if is_accusation(line)]
 
 
 def has_replayed(node: NodeProcess, other: NodeProcess) -> bool:

@@ -13,6 +13,7 @@ from tiny_checkpoint import write_checkpoint
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, is_running, wait_until
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.small_run import SPEC_0_1
+from tests.support.accusations import is_accusation
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -81,7 +82,7 @@ def test_its_tokens_pass_verification_across_a_kill_of_the_server(tmp_path: Path
         wait_until("merges", lambda: min(node.versions() + friend.versions()) > version + 1)
         assert "instead of vLLM" not in node.words()
         for each in (node, friend):
-            assert not [event for event in each.get()["events"] if "not true" in event["text"]]
+            assert not [event for event in each.get()["events"] if is_accusation(event["text"])]
 
         second = servers(node)
         node.kill()

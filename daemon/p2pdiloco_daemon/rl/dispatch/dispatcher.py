@@ -26,8 +26,9 @@ from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.rl.dispatch.share_sender import ShareSender
-from p2pdiloco_daemon.rl.dispatch.step_rollout import LOAD_S, WORKERS_MAX, StepRollout
+from p2pdiloco_daemon.rl.dispatch.step_rollout import WORKERS_MAX, StepRollout
 from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.rl.dispatch.worker_replies import request_load
 from p2pdiloco_daemon.rl.worker.interface import (
     Worker,
 )
@@ -197,8 +198,7 @@ class Dispatcher:
     async def _ping(self, worker: PeerId) -> None:
         """Requests a member's load, which resets its `DispatcherTimeout` while it has no share."""
         with suppress(*Expected):
-            async with asyncio.timeout(LOAD_S):
-                await self._worker_of(worker).load()
+            await request_load(self._worker_of(worker))
 
     async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
         """Replays a whole share in which the peer reported an invalid token."""

@@ -1,9 +1,11 @@
 """Generates one step's episodes on the workers that `Placement` chooses.
 
-One task owns the placement; each placed turn is a task that ends in an event. A result counts only
-if it answers the request, extends its history and has a valid transcript; a random sample is also
-replayed. A worker that fails these checks is suspended, and its turns of this step are regenerated.
-A turn whose transcript cannot be confirmed here ends its episode as failed.
+The step begins with what the workers already hold (`takeover.py`). One task then owns the
+placement, and each placed turn runs as a task that ends by posting an event.
+
+A result counts only if it answers the request, extends its history and has a valid transcript. A
+random sample is also replayed. A worker that fails these checks is suspended, and its turns of this
+step are regenerated. A turn whose transcript cannot be confirmed here ends its episode as failed.
 
 Unless the run is exact, a turn that is generated twice may differ. The first result counts.
 """
@@ -12,7 +14,7 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,9 +31,6 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     Action,
     Event,
     GiveUp,
-    Held,
-    Holding,
-    Load,
     LoadReported,
     Place,
     Step,
@@ -43,16 +42,22 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnReady,
     TurnRevoked,
     Withdraw,
-    WorkerInstalling,
     WorkerLost,
 )
-from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory, grown
+from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory
 from p2pdiloco.tasks.rl.episodes import Episode, unpack
 from p2pdiloco_daemon.peers.client import Refused
 from p2pdiloco_daemon.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.rl.dispatch.takeover import FirstReport, Takeover
+from p2pdiloco_daemon.rl.dispatch.worker_replies import (
+    checked_load,
+    describe_error,
+    is_installing,
+    parse_result,
+    request_load,
+)
 from p2pdiloco_daemon.rl.worker.interface import (
-    Played,
     RolloutsBusy,
     TurnRefused,
     Worker,
@@ -62,23 +67,17 @@ from p2pdiloco_daemon.shell.interface import Expected
 
 WORKERS_MAX = 64
 """One dispatcher's link and checks can keep up with this many workers."""
-ROWS_MAX = 64
-"""This caps the rows that a worker claims, and so the turns that can wait on it."""
 POLL_S = 0.5
 """The interval between load requests to a worker."""
 INSTALL_POLL_S = 0.1
 """The interval while a worker installs the step's weights, since turns are waiting for it."""
-LOAD_S = 4.0
-"""The timeout of a load request. A silent worker delays the start of a step by so much."""
 MISSED_POLLS_MAX = 2
 """A worker is lost after this many unanswered load requests in a row."""
-COLLECT_S = 10.0
-"""A new dispatcher collects held turns for this long, and regenerates the rest."""
-FETCHES_AT_ONCE = 8
 CHECKS_AT_ONCE = 16
+"""The most results that are verified concurrently."""
 BUSY_S = 0.5
 """The retry delay for a busy worker. The load requests detect one that is gone."""
-_TOO_LATE = "it is another turn's time by now"
+_TOO_LATE = "the trajectory has moved on to another turn"
 
 logger = logging.getLogger(__name__)
 
@@ -104,8 +103,9 @@ class StepRollout:
         self._checker = checker
         self._placement: Placement | None = None
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
-        """Bounded by the requests in flight."""
+        """The placement's events, whose number is bounded by the requests in flight."""
         self._present: set[PeerId] = set()
+        """The workers that have the step's weights, and may be given turns."""
         self._polling: set[PeerId] = set()
         self._missed_polls: Counter[PeerId] = Counter()
         self._turns: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
@@ -117,10 +117,6 @@ class StepRollout:
         self._children: set[asyncio.Task[None]] = set()
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._given_up: list[GiveUp] = []
-        self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
-        """For each worker, why trajectories that it claims to hold could not be fetched."""
-        self._invalid_held: defaultdict[PeerId, list[str]] = defaultdict(list)
-        """For each worker, why its fetched trajectories are invalid."""
 
     async def run(self) -> None:
         """Returns when every trajectory has ended or been given up."""
@@ -154,6 +150,18 @@ class StepRollout:
         if self._placement:
             counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
         return {stage.value: counts[stage] for stage in TrajectoryStage}
+
+    async def _take_over(self) -> list[FirstReport]:
+        """Finds the step's workers, and fills the buffer with the turns that they already hold."""
+        known = self._swarm.workers()[:WORKERS_MAX]
+        workers = [worker for worker in known if self._reputation.may_ask(worker, self._now())]
+        takeover = Takeover(self.step, self.buffer, self._worker_of, self._judge, self._swarm.note)
+        reports = await takeover.run(workers)
+        for report in reports:
+            self._reputation.reported(report.worker)
+            if isinstance(report, LoadReported):
+                self._present.add(report.worker)
+        return reports
 
     # ---------------------------------------------------------------- event loop
 
@@ -199,7 +207,10 @@ class StepRollout:
             del self._turns[key]
 
     def _is_at_work(self, worker: PeerId) -> bool:
-        """The owner's code takes one answer at a time, so a late turn may only be in its queue."""
+        """Returns whether the worker runs the owner's code, and has answered recently.
+
+        That code takes one answer at a time, so an overdue turn may merely be waiting for it.
+        """
         silent_s = self._now() - self._answered_at.get(worker, float("-inf"))
         return self._checker.arbiter is not None and silent_s < self._rules.turn_s_min
 
@@ -218,6 +229,7 @@ class StepRollout:
     # ---------------------------------------------------------------- worker liveness
 
     async def _watch(self, tasks: asyncio.TaskGroup, placement: Placement) -> None:
+        """Polls the live workers for their load, and reports those that have left as lost."""
         while True:
             workers = self._swarm.workers()[:WORKERS_MAX]
             for worker in sorted(self._present.difference(workers)):
@@ -240,8 +252,7 @@ class StepRollout:
 
     async def _poll(self, worker: PeerId) -> None:
         try:
-            async with asyncio.timeout(LOAD_S):
-                status = await self._worker_of(worker).load()
+            status = await request_load(self._worker_of(worker))
         except PeerError as error:
             self._failed(worker, str(error))
         except (RolloutsBusy, Refused) as error:
@@ -249,24 +260,20 @@ class StepRollout:
         except Expected as error:
             self._missed_polls[worker] += 1
             if self._missed_polls[worker] >= MISSED_POLLS_MAX:
-                self._lost(worker, _describe(error))
+                self._lost(worker, describe_error(error))
         else:
             self._missed_polls.pop(worker, None)
             self._on_load(worker, status)
 
     def _on_load(self, worker: PeerId, status: WorkerLoad) -> None:
-        if self._is_installing(status) and worker not in self._present:
+        if is_installing(status, self.step) and worker not in self._present:
             return
         if status.version != self.step.number:
             self._lost(worker, f"it has policy {status.version}")
         elif self._reputation.may_ask(worker, self._now()):
             self._present.add(worker)
             self._reputation.reported(worker)
-            self._inbox.put_nowait(_reported(worker, status, ()))
-
-    def _is_installing(self, status: WorkerLoad) -> bool:
-        """A worker that is further behind than one step is not expected soon."""
-        return status.version == self.step.number - 1
+            self._inbox.put_nowait(LoadReported(worker, checked_load(status.load), status.rtt_s))
 
     def _lost(self, worker: PeerId, reason: str) -> None:
         """Moves the worker's turns to others, until it reports again."""
@@ -281,26 +288,32 @@ class StepRollout:
 
     def _failed(self, worker: PeerId, reason: str) -> None:
         pause_s = self._reputation.failed(worker, reason, self._now())
-        logger.info("%s is not asked for %.0f s: %s", short_id(worker), pause_s, reason)
+        logger.info("%s gets no turns for %.0f s: %s", short_id(worker), pause_s, reason)
         self._lost(worker, reason)
 
     def _timed_out(self, worker: PeerId, reason: str) -> None:
         pause_s = self._reputation.timed_out(worker, reason, self._now())
         self._swarm.note(
-            f"{short_id(worker)} has not given a turn: {reason}; it is not asked for"
+            f"{short_id(worker)} timed out on a turn: {reason}; it gets no turns for"
             f" {pause_s / 60:.0f} minutes"
         )
         self._lost(worker, reason)
 
     def _reject(self, worker: PeerId | None, reason: str) -> None:
-        """Regenerates the worker's turns and all that follow them. None means those taken over."""
+        """Suspends a worker for an invalid turn, and regenerates its turns and all after them.
+
+        A `worker` of None stands for the turns that were taken over from a previous dispatcher.
+        """
         if worker is None:
-            self._swarm.note(f"what was taken over is not true, and is generated again: {reason}")
+            self._swarm.note(
+                "turns from the previous dispatcher failed verification, and are generated again:"
+                f" {reason}"
+            )
         else:
             pause_s = self._reputation.lied(worker, reason, self._now())
             self._swarm.note(
-                f"{short_id(worker)} gave a turn that is not true: {reason}; it is not asked for"
-                f" {pause_s / 60:.0f} minutes, and what it gave is generated again"
+                f"{short_id(worker)} sent a turn that failed verification: {reason}; it gets no"
+                f" turns for {pause_s / 60:.0f} minutes, and its turns are generated again"
             )
             self._lost(worker, reason)
         for turn, num_tokens in self.buffer.revoke(worker):
@@ -316,7 +329,7 @@ class StepRollout:
         except TurnRefused as error:
             self._on_refusal(worker, turn, str(error))
         except Expected as error:
-            self._failed(worker, _describe(error))
+            self._failed(worker, describe_error(error))
         else:
             self._answered_at[worker] = self._now()
             self._refused.pop(worker, None)
@@ -325,7 +338,11 @@ class StepRollout:
             self._verifying.discard((worker, turn))
 
     def _on_refusal(self, worker: PeerId, turn: TurnId, reason: str) -> None:
-        """One refused trajectory may be at fault itself, and must not cost the worker's others."""
+        """Fails a refused turn, and backs off from a worker that refuses a second trajectory.
+
+        A single refusal may be the trajectory's fault, and must not cancel the worker's other
+        turns.
+        """
         self._refused[worker].add(turn.trajectory)
         if len(self._refused[worker]) > 1:
             self._failed(worker, reason)
@@ -343,8 +360,11 @@ class StepRollout:
             await asyncio.sleep(BUSY_S)
 
     async def _request(self, worker: PeerId, turn: TurnId, history: bytes) -> tuple[Grown, int]:
-        """Returns the result, and its cached tokens. Omits the history at first if the worker
-        should still hold it. It may hold another one, from a request that was repeated."""
+        """Requests a turn. Returns the result, and how many prompt tokens came from the cache.
+
+        The history is omitted at first if the worker should still hold it. It is sent after all if
+        the worker has none, or has another one from a repeated request.
+        """
         if history and self.buffer.holder(turn.trajectory) == worker:
             try:
                 return await self._play(worker, turn, history, sent=b"")
@@ -358,11 +378,12 @@ class StepRollout:
     ) -> tuple[Grown, int]:
         played = await self._worker_of(worker).play(turn, sent)
         self._verifying.add((worker, turn))
-        return await asyncio.to_thread(_parse, history, played, turn), played.num_reused
+        return await asyncio.to_thread(parse_result, history, played, turn), played.num_reused
 
     async def _verify(
         self, worker: PeerId, turn: TurnId, history: bytes, result: Grown, num_reused: int
     ) -> None:
+        """Verifies a turn's result, stores it if it is valid, and tells the placement."""
         givers = [*self.buffer.givers(turn.trajectory), worker]
         verdict = Verdict()
         if self.buffer.history(turn) != history:
@@ -386,8 +407,11 @@ class StepRollout:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
 
     async def _judge(self, worker: PeerId, result: Grown) -> tuple[Grown, Verdict]:
-        """Checks a result. If the environment does not confirm it, checks and returns it as
-        failed."""
+        """Verifies a result, and returns it with its verdict.
+
+        A result that the environment does not confirm is turned into a failed episode, and checked
+        as such.
+        """
         checker = self._checker
         step = self.step.number
         replays = self._checker.should_replay()
@@ -400,143 +424,20 @@ class StepRollout:
                 [verdict] = await checker.verdicts(step, [result.data], [0] * replays, ended=True)
         return result, verdict
 
-    # ---------------------------------------------------------------- taking over
-
-    async def _take_over(self) -> list[LoadReported | WorkerInstalling]:
-        """Finds the workers, then fetches and verifies what they already hold of the step. Returns
-        one report for each worker that has the step's weights or is installing them."""
-        loads: dict[PeerId, WorkerLoad] = {}
-        kept: dict[PeerId, list[Held]] = {}
-        fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
-        try:
-            async with asyncio.timeout(COLLECT_S):
-                async with asyncio.TaskGroup() as tasks:
-                    for worker in self._swarm.workers()[:WORKERS_MAX]:
-                        if self._reputation.may_ask(worker, self._now()):
-                            tasks.create_task(self._first_poll(worker, loads))
-                async with asyncio.TaskGroup() as tasks:
-                    for trajectory, claims in self._claims(loads).items():
-                        tasks.create_task(self._fetch(trajectory, claims, kept, fetches))
-        except TimeoutError:
-            logger.info("not all that workers hold of step %d could be had", self.step.number)
-        self._log_takeover()
-        reports: list[LoadReported | WorkerInstalling] = []
-        for worker, status in loads.items():
-            self._reputation.reported(worker)
-            if self._is_installing(status):
-                reports.append(WorkerInstalling(worker, status.load, status.rtt_s))
-            else:
-                self._present.add(worker)
-                reports.append(_reported(worker, status, kept.get(worker, ())))
-        return reports
-
-    async def _first_poll(self, worker: PeerId, loads: dict[PeerId, WorkerLoad]) -> None:
-        try:
-            async with asyncio.timeout(LOAD_S):
-                status = await self._worker_of(worker).load()
-        except Expected as error:
-            logger.debug("no load of %s: %s", worker, error)
-            return
-        if status.version == self.step.number:
-            loads[worker] = status
-        elif self._is_installing(status):
-            loads[worker] = replace(status, load=_checked(status.load, ()))
-
-    def _claims(self, loads: Mapping[PeerId, WorkerLoad]) -> dict[int, list[tuple[PeerId, Held]]]:
-        """Lists the workers that claim to hold each trajectory, the furthest first."""
-        claims: dict[int, list[tuple[PeerId, Held]]] = {}
-        for worker, status in sorted(loads.items()):
-            for held in status.load.held:
-                turn = held.turn
-                if turn.step == self.step.number and turn.trajectory < self.step.num_trajectories:
-                    claims.setdefault(turn.trajectory, []).append((worker, held))
-        for holders in claims.values():
-            holders.sort(key=lambda claim: _num_turns(claim[1]), reverse=True)
-        return claims
-
-    async def _fetch(
-        self,
-        trajectory: int,
-        claims: Sequence[tuple[PeerId, Held]],
-        kept: dict[PeerId, list[Held]],
-        fetches: asyncio.Semaphore,
-    ) -> None:
-        for worker, held in claims:
-            num_turns = _num_turns(held)
-            if num_turns < 1:
-                return
-            last = replace(held.turn, turn=num_turns - 1)
-            try:
-                async with fetches:
-                    played = await self._worker_of(worker).held(self.step.number, trajectory)
-                    result = await asyncio.to_thread(_parse, b"", played, last)
-                    result, verdict = await self._judge(worker, result)
-            except Expected as error:
-                self._unfetched[worker].append(_describe(error))
-                continue
-            if not verdict.refusal:
-                self.buffer.found(result, worker)
-                kept.setdefault(worker, []).append(_held(last, result))
-                return
-            if verdict.is_invalid:
-                self._invalid_held[worker].append(verdict.refusal)
-
-    def _log_takeover(self) -> None:
-        """Logs once per worker, however many trajectories it claims."""
-        for worker, reasons in self._unfetched.items():
-            logger.info(
-                "%s does not show %d of the trajectories that it says to hold; the last: %s",
-                *(short_id(worker), len(reasons), reasons[-1]),
-            )
-        for worker, reasons in self._invalid_held.items():
-            # Nobody is blamed: only the previous dispatcher knew who sent which turn.
-            self._swarm.note(
-                f"what {short_id(worker)} holds of {len(reasons)} trajectories is not true;"
-                f" the last: {reasons[-1]}"
-            )
-
-
-def _parse(history: bytes, played: Played, turn: TurnId) -> Grown:
-    holding = played.held.holding
-    if holding not in (Holding.READY, Holding.ENDED):
-        raise PeerError(f"asked for {turn}, got one that is {holding.value} still")
-    return grown(history, played.episode, turn, is_ended=holding is Holding.ENDED)
-
 
 def _at_fault(episode: Episode, givers: Sequence[PeerId | None], verdict: Verdict) -> PeerId | None:
-    """Returns the sender of the turn with the defect. That is None for a turn that was taken over,
-    because its holder may have received it from another worker."""
+    """Returns the sender of the turn with the defect.
+
+    That is None for a turn that was taken over, because its holder may have received it from
+    another worker.
+    """
     if verdict.position < 0:
         return givers[-1]
     return givers[bisect_right([answer.start for answer in episode.answers[1:]], verdict.position)]
 
 
 def _next(turn: TurnId, result: Grown) -> Event:
+    """Returns the event that follows a finished turn."""
     if result.is_ended:
         return TrajectoryEnded(turn)
     return TurnReady(replace(turn, turn=turn.turn + 1), result.num_tokens)
-
-
-def _held(last: TurnId, result: Grown) -> Held:
-    """Describes what a worker sent, which may differ from what it claimed."""
-    if result.is_ended:
-        return Held(last, Holding.ENDED, result.num_tokens)
-    return Held(replace(last, turn=last.turn + 1), Holding.READY, result.num_tokens)
-
-
-def _num_turns(held: Held) -> int:
-    """Counts the completed turns."""
-    return held.turn.turn + (held.holding is Holding.ENDED)
-
-
-def _reported(worker: PeerId, status: WorkerLoad, held: Sequence[Held]) -> LoadReported:
-    return LoadReported(worker, _checked(status.load, held), status.rtt_s)
-
-
-def _checked(load: Load, held: Sequence[Held]) -> Load:
-    """Caps the rows that a worker claims, and replaces its held turns by the verified ones."""
-    return replace(load, num_rows=min(load.num_rows, ROWS_MAX), held=tuple(held))
-
-
-def _describe(error: BaseException) -> str:
-    return str(error) or type(error).__name__

@@ -15,7 +15,7 @@ from benchmarks.placement.engine import Machine, SimulatedEngine
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import INSTALL_WAIT_S_MIN, Placement
 from p2pdiloco.tasks.rl.dispatch.turns import Action, Event, Load, Place
-from p2pdiloco_daemon.rl.dispatch.step_rollout import LOAD_S
+from p2pdiloco_daemon.rl.dispatch.worker_replies import LOAD_S
 
 NAMES = (ANNA, BERT, CLEO)
 STEP = 6

@@ -105,8 +105,8 @@ def test_what_a_worker_shows_counts_and_not_what_it_says_to_hold() -> None:
 @pytest.mark.parametrize(
     ("manner", "words"),
     [
-        ("rubbish", "that it says to hold"),
-        ("invented reward", "trajectories is not true; the last"),
+        ("rubbish", "that it claims to hold"),
+        ("invented reward", "trajectories that failed verification; the last"),
     ],
 )
 def test_what_a_worker_shows_of_many_trajectories_is_told_of_once(
@@ -141,8 +141,8 @@ def test_nobody_is_named_for_what_a_cheater_handed_to_it() -> None:
             world.kill(ANNA)
             await world.until_version(1)
             notes = world.nodes[BERT].notes
-            assert any("what was taken over is not true" in note for note in notes)
-            assert not any("gave a turn that is not true" in note for note in notes)
+            assert any("the previous dispatcher failed verification" in note for note in notes)
+            assert not any("sent a turn that failed verification" in note for note in notes)
             assert not world.nodes[CLEO].blamed
 
     run_virtual(script())
@@ -175,7 +175,7 @@ def test_a_worker_that_lies_is_named_and_its_turns_are_run_again(
             world.nodes[CLEO].worker.manner = manner
             await world.until_version(1)
             notes = world.nodes[ANNA].notes
-            assert any("cleo gave a turn that is not true" in note for note in notes)
+            assert any("cleo sent a turn that failed verification" in note for note in notes)
             assert not any("bert" in note for note in notes)
             assert world.learnt(0) == ALL
             assert not [node.blamed for node in world.nodes.values() if node.blamed]
@@ -195,7 +195,7 @@ def test_a_lie_that_the_dispatcher_missed_is_found_by_who_gets_it_and_pinned_on_
                 world.nodes[name].worker.turn_s = 4.0  # so that the cheater gets most of the turns
             await world.until_version(1)
             notes = world.nodes[ANNA].notes
-            assert any("cleo gave a turn that is not true" in note for note in notes)
+            assert any("cleo sent a turn that failed verification" in note for note in notes)
             assert not world.nodes[BERT].blamed
             assert set(world.learnt(0)) == set(ALL)
             status = world.nodes[ANNA].dispatcher_.status()

@@ -176,7 +176,7 @@ def test_a_peer_that_answers_with_rubbish_is_named_and_the_step_goes_on() -> Non
         bert = Member(BERT, PeerId(PLAIN_TCP))
         async with dispatching({BERT: served(bert), CLEO: hostile(rubbish)}) as anna:
             await until(lambda: len(anna.learnt) + len(bert.learnt) >= 2 * GROUP_SIZE)
-            assert any("cleo gave a turn that is not true" in note for note in anna.notes)
+            assert any("cleo sent a turn that failed verification" in note for note in anna.notes)
 
     asyncio.run(script())
 

@@ -152,7 +152,7 @@ def play(num_steps: int, worker_of: Callable[[str], Coding]) -> Outcome:
                 workers = node.dispatcher_.status().workers
                 outcome.shunned |= {PeerId(worker.peer) for worker in workers if worker.lies}
                 outcome.shunned |= {peer for peer, _ in node.blamed}
-                late = (note.split()[0] for note in node.notes if "has not given a turn" in note)
+                late = (note.split()[0] for note in node.notes if "timed out on a turn" in note)
                 outcome.shunned |= set(map(PeerId, late))
                 outcome.learnt += node.episodes
 

@@ -302,7 +302,8 @@ def test_a_node_whose_worker_lies_is_found_out_and_the_run_goes_on(tmp_path: Pat
 
         def is_found_out() -> bool:
             return any(
-                f"{C} gave a turn that is not true" in text or f"share of {C} is not true" in text
+                f"{C} sent a turn that failed verification" in text
+                or f"share of {C} is not true" in text
                 for node in swarm.nodes.values()
                 for _, text in node.living.shell.notes
             )

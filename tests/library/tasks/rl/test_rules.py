@@ -103,7 +103,7 @@ class _Splitting:
 
 def test_a_line_break_of_two_tokens_cannot_end_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rules, "_tokenizer", lambda data: _Splitting())
-    with pytest.raises(UserError, match="encodes a line break, .* as 2 tokens"):
+    with pytest.raises(UserError, match=r"encodes a line break, .* as 2 tokens"):
         rulebook_of(spec_of(), "run", 7)
 
 
