@@ -1,5 +1,6 @@
-"""Runs the core, and carries out its actions.
+"""The shell, which feeds events to the sans-I/O core and does the I/O that the core asks for.
 
-`node_shell.py` is the loop: events in, and a handler for each action. `catch_up.py` has the
-handlers that fetch records, snapshots and merges, and `strategies/` those of each strategy.
+Begin with `node_shell.py`, the loop that passes events in and starts a handler for each action.
+`catch_up.py` has the handlers that fetch records, snapshots and merges, and `strategies/` has the
+handlers of each strategy.
 """

@@ -1,4 +1,8 @@
-"""Fetches records, snapshots and merges from donors, and applies them."""
+"""Handlers that bring a fragment up to date, when a node joins, falls behind or is repaired.
+
+The core first asks a donor for its merge records and its list of snapshots (`FetchRecords`). It
+then chooses a snapshot and the merges after it, which are downloaded and applied here (`CatchUp`).
+"""
 
 import asyncio
 import logging
@@ -23,23 +27,32 @@ from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
-"""The most snapshots of a fragment that a donor may offer. Ours offer at most six."""
+"""The most snapshots of a fragment that a donor may offer. An honest donor offers at most six."""
 
 logger = logging.getLogger(__name__)
 
 _Page = tuple[tuple[Record, ...], tuple[events.SnapshotInfo, ...]]
+"""A donor's offer for one fragment: its merge records, and the snapshots that it can serve."""
 
 
 class DivergedError(P2PDilocoError):
-    """The same merge led to another state here than at its synchronizer."""
+    """Applying a merge gave a different state on this node than at the merge's synchronizer."""
 
 
 class CatchUpHandlers:
+    """Carries out the actions `FetchRecords` and `CatchUp`, which all strategies share."""
+
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = shell.storage
 
     async def fetch_records(self, peer: PeerId, fragment: int, after_version: int) -> None:
+        """Fetches a donor's records and snapshot list, and posts `RecordsFetched` or
+        `RecordsFailed`.
+
+        The event also names the local snapshots and any partly downloaded one, so that the core can
+        choose the cheapest starting point. `peer` may be this node itself.
+        """
         try:
             kept = await self._fallback(peer, fragment)
             records, snapshots = kept or await self._records_of(peer, fragment, after_version)
@@ -54,6 +67,10 @@ class CatchUpHandlers:
             self._shell.post(events.RecordsFetched(peer, fragment, records, snapshots, begun, held))
 
     async def catch_up(self, action: actions.CatchUp) -> None:
+        """Loads the action's snapshot, if it names one, and then applies its merges in order.
+
+        Each new state is posted as `StateReached`, and a failure as `CatchUpFailed`.
+        """
         try:
             await self._load_snapshot(action)
             for record in action.records:
@@ -70,20 +87,23 @@ class CatchUpHandlers:
                 self._storage.arriving_merges.pop(action.records[0].payload_digest, None)
 
     async def _built(self, fragment: int) -> events.SnapshotInfo | None:
-        """Returns version 0, if this node has built it from the hub's files and has no state."""
+        """Returns version 0, if this node has built it from the hub's files and holds no state
+        yet."""
         node, path = self._shell.node.state, built_path(self._storage.store.directory, fragment)
         if node.registers[fragment].chain or not await self._storage.disk.run(path.exists):
             return None
         return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
 
     async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
-        """Returns the fallback's records and snapshots, if this node asks itself and has one."""
+        """Returns the fallback's records and snapshots, if this node is reverting to its
+        fallback."""
         node = self._shell.node.state
         if peer != node.me or not node.returns_to_fallback(fragment):
             return None
         return await self._storage.disk.run(self._storage.fallback.lineage, fragment)
 
     async def _records_of(self, peer: PeerId, fragment: int, after_version: int) -> _Page:
+        """Returns the offer of `peer`. This node answers its own request from its storage."""
         node, kept = self._shell.node.state, self._storage.kept
         if peer == node.me and kept and fragment in node.going_back:
             target = targets_of(node.rollback)[fragment]
@@ -95,6 +115,7 @@ class CatchUpHandlers:
         return unpack_page(await self._shell.exchange.records(peer, fragment, after_version))
 
     async def _load_snapshot(self, action: actions.CatchUp) -> None:
+        """Makes the action's snapshot the current state. It is downloaded unless a copy is here."""
         info, p = action.snapshot, action.fragment
         if info is None:
             return
@@ -113,8 +134,10 @@ class CatchUpHandlers:
     async def _fetch_state(
         self, fragment: int, info: events.SnapshotInfo, donors: Sequence[str]
     ) -> FragmentState:
-        """Downloads a snapshot, resuming an earlier partial download. The momentum of version 0 is
-        zero, so only the bytes before it are asked for."""
+        """Downloads a snapshot, and resumes an earlier partial download of it.
+
+        The momentum of version 0 is zero, so that part is not requested.
+        """
         replica = self._storage.replica
         size = replica.fragments[fragment].size
         directory, first = (
@@ -130,7 +153,7 @@ class CatchUpHandlers:
 
         def check(data: bytearray | memoryview, digest: str) -> None:
             state = unpack_state(data, fragment, size, digest)
-            if state.version != info.version:  # its digest was named for another one
+            if state.version != info.version:  # The digest was offered under another version.
                 raise PayloadError(f"a state of v{state.version}; expected v{info.version}")
             checked.append(state)
 
@@ -145,14 +168,17 @@ class CatchUpHandlers:
                 body,
             )
         except FetchFailed:
-            if body.is_whole:  # and wrong
+            if body.is_whole:  # All bytes have arrived, so some of them are wrong.
                 self._storage.arrivals.drop(fragment)
             raise
         return checked[-1]
 
     async def _stream(self, action: actions.CatchUp, record: Record) -> Buffer | None:
-        """Downloads a merge from our parent in its tree, and serves it to our children meanwhile.
-        Returns None if the stream fails or has other bytes."""
+        """Downloads a merge from this node's parent in the tree, and serves it to its children
+        while it arrives.
+
+        Returns None if the stream fails, or if its bytes do not match the record's digest.
+        """
         digest = record.payload_digest
         path = merge_stream_path(record.fragment, record.version, digest)
         body = GrowingBody(record.payload_bytes)
@@ -172,6 +198,10 @@ class CatchUpHandlers:
         return body.data
 
     async def _apply(self, action: actions.CatchUp, record: Record) -> None:
+        """Gets one merge from a stream, from storage or from donors, and applies it.
+
+        Raises DivergedError if the result is not the state that the record names.
+        """
         p, version, digest = record.fragment, record.version, record.payload_digest
         if record.payload_bytes > self._storage.replica.payload_bytes_max(p):
             raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
@@ -211,7 +241,10 @@ async def fetch_checked(
     check: Check,
     body: Download | None = None,
 ) -> bytearray | memoryview:
-    """Downloads from several donors, and reports those that sent invalid bytes."""
+    """Downloads a body from several donors and checks it. Raises FetchFailed if that fails.
+
+    Donors that sent invalid bytes are reported to the core in either case.
+    """
     try:
         fetched = await shell.exchange.fetch(
             donors, path, num_bytes, digest, check=check, body=body

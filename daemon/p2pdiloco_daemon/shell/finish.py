@@ -1,4 +1,8 @@
-"""Saves the final model of a finished run, serves it to the bootstrap peer, and leaves."""
+"""The last steps of a member whose run has finished.
+
+The node saves the final model, tells the user how to export it, and leaves. The model is
+*undelivered* until the bootstrap peer is seen to have it, and a node that stays keeps serving it.
+"""
 
 import asyncio
 import logging
@@ -16,10 +20,11 @@ from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import export_command as export_command
 
 RETRY_S = 5.0
+"""The pause between two attempts to write the final model."""
 LAST_POLL_S = 2.0
 """The delay before leaving, in which an open status page can show the end."""
 ASK_S = 5.0
-"""The period and the timeout of asking the bootstrap peer whether it follows the merges."""
+"""How often the bootstrap peer is asked whether it follows the merges, and the timeout for that."""
 
 logger = logging.getLogger(__name__)
 
@@ -30,8 +35,11 @@ async def leave_when_finished(
     leave: Callable[[], None] | None,
     unit: str = "token",
 ) -> None:
-    """Reports the end of the run, and calls `leave` if there is one. Until then an amendment can
-    take the run up again."""
+    """Waits until the run is finished and saved, reports that through `say`, and calls `leave`.
+
+    If `leave` is None, the node stays and serves the model. Until the report, an amendment by the
+    owner can still reopen the run.
+    """
     while True:
         await final_model_saved(shell)
         await asyncio.sleep(LAST_POLL_S)
@@ -40,7 +48,7 @@ async def leave_when_finished(
             break
     shell.save()  # An export reads the confirmation from the disk.
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, is_undelivered)
-    with suppress(OSError):  # the terminal is gone, but the page says it too
+    with suppress(OSError):  # The terminal may be gone. The page reports the end too.
         say("\n".join(_last_words(shell, unit, is_undelivered, stays=leave is None)))
     if leave:
         leave()
@@ -49,6 +57,7 @@ async def leave_when_finished(
 
 
 def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) -> Iterator[str]:
+    """Yields the lines that tell the user how the run has ended, and what to do next."""
     ending = shell.node.ending
     directory = shell.storage.store.directory
     tokens = shell.node.strategy.tokens_merged
@@ -62,8 +71,11 @@ def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) 
 
 
 async def deliver(shell: NodeShell) -> None:
-    """Waits while the core serves the final model, until the bootstrap peer has it or keeps no
-    model, or the run resumes."""
+    """Waits while the core serves the final model, and then tells the user the outcome.
+
+    The wait ends when the bootstrap peer has the model, when it turns out to keep no model, or when
+    the run resumes.
+    """
     state = shell.node.state
     heads_before = state.heads
     while True:
@@ -84,8 +96,10 @@ async def deliver(shell: NodeShell) -> None:
 
 
 async def final_model_saved(shell: NodeShell) -> None:
-    """Waits until the run is finished and its model is on disk. It retries failed writes without
-    limit, since no later merge will repair the log."""
+    """Waits until the run is finished and its model is on disk.
+
+    Failed writes are retried without limit, because no later merge will repair the log.
+    """
     storage, num_tries = shell.storage, 0
     while await shell.finished.wait():
         held = [
@@ -110,7 +124,7 @@ async def final_model_saved(shell: NodeShell) -> None:
 
 
 async def _drop_old_model(shell: NodeShell) -> None:
-    """Drops a fallback that has stayed because the final model could not be written."""
+    """Drops a fallback that was kept only because the final model could not be written."""
     async with shell.storage.fallback_lock:
         if shell.finished.is_set():
             with logging_store_errors():
@@ -118,14 +132,14 @@ async def _drop_old_model(shell: NodeShell) -> None:
 
 
 async def _is_undelivered(shell: NodeShell) -> bool:
-    """Whether the bootstrap peer lacks the final model and is not known to refuse it."""
+    """Returns whether the bootstrap peer lacks the final model, and may still want it."""
     state = shell.node.state
     if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
         return False  # a run without orders has no observer
     try:
         async with asyncio.timeout(ASK_S):
             await shell.exchange.get(state.config.genesis_donors[0], "/v1/message", 0)
-    except Expected as error:  # only a bootstrap peer that follows the merges has that route
+    except Expected as error:  # Only a bootstrap peer that follows the merges has that route.
         return not (isinstance(error, Refused) and error.status == HTTPStatus.NOT_FOUND)
     return True
 
@@ -139,6 +153,7 @@ def _first_peer_has_it(shell: NodeShell) -> bool:
 
 
 def _owner_lacks_it(directory: Path, is_final: bool) -> str:
+    """Returns the warning for a node that leaves although the owner may lack its model."""
     command = f"p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
     if not is_final:
         return (
@@ -152,6 +167,7 @@ def _owner_lacks_it(directory: Path, is_final: bool) -> str:
 
 
 def _mark_undelivered(directory: Path, is_undelivered: bool) -> None:
+    """Creates or removes the file that tells a later `join` to serve the model to the owner."""
     with logging_store_errors(), disk_access(path := directory / UNDELIVERED_FILE):
         if is_undelivered:
             path.touch()

@@ -1,4 +1,7 @@
-"""The interfaces of shell and learner, as the handlers of actions see them."""
+"""What the handlers of actions may use of the shell and of the learner.
+
+Handlers depend on these protocols and not on `NodeShell`, which imports the handlers.
+"""
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
@@ -19,7 +22,8 @@ Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""
 
 HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[Measured | None]]
-"""Evaluates anchors; None if this node cannot. Raises `Expected` errors."""
+"""Evaluates the model that has these anchors, one per fragment. It returns None if this node cannot
+evaluate, and raises `Expected` errors."""
 
 
 class LearnerCommands(Protocol):
@@ -44,6 +48,8 @@ class LearnerCommands(Protocol):
 
 
 class Shell(Protocol):
+    """The shell as its handlers see it. `node_shell.NodeShell` implements and documents it."""
+
     node: Node
     storage: NodeStorage
     exchange: Exchange
@@ -58,5 +64,6 @@ class Shell(Protocol):
 
 
 def reason_of(error: BaseException) -> str:
+    """Returns an error's message, or else its type, shortened to 180 characters for an event."""
     text = str(error) or type(error).__name__
     return text if len(text) <= 180 else text[:177] + "..."

@@ -1,4 +1,7 @@
-"""Tells the core about the links: the uplink, a relay's share, and round trips."""
+"""Background tasks that keep the core informed about the network, so that it can plan rounds.
+
+They report the uplink's rate, this node's share of a relay, and the round trips to the members.
+"""
 
 import asyncio
 import logging
@@ -18,8 +21,10 @@ from p2pdiloco_daemon.peers.network import Network
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 USAGE_PERIOD_S = 2.0
+"""The interval between two reports to the core."""
 PROBED_SLOWER_MAX = 64
-"""A slow link that is this much slower than ours is not probed: the probe would time its queue."""
+"""A peer on a slow link is not probed if our uplink is more than this many times faster. The probe
+would measure that peer's queue instead of our uplink."""
 
 logger = logging.getLogger(__name__)
 
@@ -27,29 +32,39 @@ logger = logging.getLogger(__name__)
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the core's uplink rate at the measured capacity, or its share of a relay's if lower. An
-    observer does not pace its uploads by it, since a probe may show only one joiner's limit."""
+    """Keeps the core's uplink rate at the measured capacity, or at this node's share of a relay if
+    that is lower.
+
+    This task runs in adaptive runs. An observer does not pace its uploads by the result, because a
+    probe may show only the limit of one joining peer.
+    """
     state, now = shell.node.state, asyncio.get_running_loop().time
     uplink = Uplink() if state.config.is_observer else traffic.uplink
     measured_mb_s, share_mb_s, spared = 0.0, inf, set[str]()
 
     def members() -> list[str]:
+        """Lists the recently heard members, except those that are too slow to probe."""
         useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
         heard = state.membership.recent_heartbeats(now())
         return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
 
     def probed() -> list[str]:
-        """Lists the peers to probe. A probe through the limiting relay would only fill it, and
-        none is sent through a free relay."""
+        """Lists the peers to probe.
+
+        No probe is sent through a free relay. Once there is a measurement, none is sent through the
+        limiting relay either, which it would only fill.
+        """
         allowed = filter(network.may_send_bulk, members())
         return [peer for peer in allowed if peer not in spared or not measured_mb_s]
 
     def announce(mb_s: float) -> None:
+        """Takes a measurement, and gives the core the lower of it and the relay's share."""
         nonlocal measured_mb_s
         measured_mb_s = mb_s
         state.uplink_mb_s = share_mb_s if share_mb_s < (mb_s or inf) else mb_s
 
     def num_served() -> int:
+        """Counts the peers that use this node as their relay."""
         load = network.host.relay_loads.get(state.me) if network.host else None
         return len(load.users) if load else 0
 
@@ -78,13 +93,17 @@ async def report_uplink_capacity(
 
 
 def _separate_observers(state: CoreState, relays: Iterable[str]) -> list[str]:
-    """Returns the relays that need no part of their uplink for themselves."""
+    """Returns the relays that need none of their uplink for themselves.
+
+    These are observers that share their machine with no learner.
+    """
     if not state.config.features.streams_merges:
         return []
     return [relay for relay in relays if state.is_separate_observer(PeerId(relay))]
 
 
 def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
+    """Shows in the status which relay limits this node, and logs each change of that."""
     words = None
     if share and is_url(share.relay):
         words = (
@@ -105,7 +124,10 @@ def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
 
 
 async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
-    """Keeps the core's uplink rate at the recent peak of what was sent, within the cap."""
+    """Keeps the core's uplink rate at the recent peak of what was sent, within the upload cap.
+
+    This task runs in runs that are not adaptive, which send no probes.
+    """
     state, sent_before = shell.node.state, traffic.up.total()
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
@@ -118,7 +140,7 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
 
 
 async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
-    """Keeps telling the core the round trips of the members' paths."""
+    """Keeps telling the core the shortest recent round trip to each member."""
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
         shell.node.state.membership.take_round_trips(traffic.round_trips.least)

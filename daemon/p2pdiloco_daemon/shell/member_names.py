@@ -1,4 +1,4 @@
-"""Keeps the members' names through a restart, after which the core knows only their ids."""
+"""Saves the members' names, because a restarted core knows members only by id until they speak."""
 
 from collections.abc import Mapping
 
@@ -12,7 +12,10 @@ NAMES_KEPT = 32
 
 
 def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dict[PeerId, str]:
-    """Returns the names to keep. Those of the members that were heard last come last."""
+    """Returns `names`, updated with the names of the members that were heard most recently.
+
+    The result has at most `NAMES_KEPT` entries, and the most recently heard member comes last.
+    """
     kept = dict(names)
     for member in reversed(membership.last_heard(NAMES_KEPT)):
         kept.pop(member.peer, None)
@@ -22,7 +25,7 @@ def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dic
 
 
 def read_names(saved: object) -> dict[PeerId, str]:
-    """Returns the names in a saved file, and leaves out those that are not fit to be shown."""
+    """Returns the valid names among those that were read from the node's saved state."""
     if not isinstance(saved, dict):
         return {}
     return {

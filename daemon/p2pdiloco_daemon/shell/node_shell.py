@@ -1,8 +1,9 @@
-"""Feeds events to the core, and has handlers carry out its actions.
+"""The loop that feeds events to the core, and has handlers carry out the core's actions.
 
-The owner takes an event from the inbox, or wakes at the core's deadline, and starts a task for each
-action that takes time. A handler catches only the `Expected` errors, and posts the event that
-answers its action. Any other error ends the daemon with a traceback.
+One task, `NodeShell.run`, owns the core. It takes an event from the inbox, or wakes at the core's
+deadline, and starts a task for each action that takes time. A handler catches only the `Expected`
+errors, and posts the event that answers its action. Any other error ends the daemon with a
+traceback.
 """
 
 import asyncio
@@ -31,22 +32,29 @@ from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 INBOX_MAX = 512
-"""Messages of peers that may wait; more are answered with 503. Our own events always find room:
-there is at most one for each action, and the learner's steps come one at a time."""
+"""The inbox length from which peers' messages are refused with status 503. The node's own events
+are always queued. They are bounded too, because each action has at most one, and the learner
+reports its steps one at a time."""
 SENDS_PER_PEER_MAX = 16
-"""The most messages in flight to a peer. More are dropped; heartbeats repeat what matters."""
+"""The most messages in flight to one peer. Further ones are dropped, which is safe because
+heartbeats repeat what matters."""
 NOTES_KEPT = 200
+"""The number of recent notes that are kept for the status page."""
 CLOCK_JUMP_S = 1.0
+"""The core is told when the wall clock has moved by more than this against the monotonic one."""
 
 logger = logging.getLogger(__name__)
 
 
 SAVED_NODE = "node"
-"""Name under which the node's own state is kept in its directory."""
+"""The name of the JSON file, without its suffix, in which the core's state is saved."""
 
 
 class NodeShell:
-    """Owns the core. `run` and all handlers run in the task group `tasks`."""
+    """Owns the core, and connects it to the storage, the network and the learner.
+
+    `run` and all handlers run in the task group `tasks`.
+    """
 
     def __init__(
         self,
@@ -64,14 +72,15 @@ class NodeShell:
         self.credential_of: Callable[[str], Credential | None] = lambda _: None
         """Returns the checked credential of a peer that was admitted."""
         self.held_out_loss: HeldOutLoss = self._score_in_learner
-        """A node without a learner replaces it."""
+        """Evaluates a model, by default in the learner. A node without a learner sets its own."""
         self.check_interval_s: Callable[[], float] = lambda: 0.0
-        """The bootstrap peer replaces it; see `events.ModelScored.interval_s`."""
+        """Returns `events.ModelScored.interval_s`. Only the bootstrap peer sets its own."""
         self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""
         self.is_twin_rumoured = False
-        """Whether a peer has reported a later start of this node, which proves nothing."""
+        """Whether a peer has reported a later start of this node. That hints at a copy of the node,
+        but proves nothing; see `twins.py`."""
         self.storage = storage
         self.exchange = exchange
         self._tasks = tasks
@@ -99,23 +108,26 @@ class NodeShell:
             for action in self.node.handle(event, loop.time()):
                 self._carry_out(action)
             if isinstance(event, events.StateReached) and event.record is None:
-                self.save()  # a lineage was adopted: an older ledger would not fit it
+                self.save()  # A snapshot was loaded, and an older ledger would not fit it.
             if self.node.ending.is_finished:
                 self.finished.set()
             else:
                 self.finished.clear()
-            await asyncio.sleep(0)  # a full inbox must not keep the loop from its transfers
+            await asyncio.sleep(0)  # A full inbox must not starve the transfers.
         self._gone.set()
 
     def _read_clock(self, now: float) -> None:
-        """Reports a jump of the wall clock to the core. The monotonic one stops during sleep."""
+        """Reports a jump of the wall clock to the core.
+
+        One cause is a suspend, during which the monotonic clock stops.
+        """
         state, unix_s = self.node.state, self.wall_clock()
         if state.config.by_invite and abs(unix_s - now - state.clock_offset_s) > CLOCK_JUMP_S:
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
 
     async def leave(self, timeout_s: float) -> None:
-        """Tells the peers, waits up to `timeout_s` for the messages, and cancels all handlers."""
+        """Says goodbye to the peers, waits up to `timeout_s` for that, and cancels all handlers."""
         self.post(events.LeaveAsked())
         try:
             async with asyncio.timeout(timeout_s):
@@ -145,15 +157,22 @@ class NodeShell:
         self._orders_saved = checksum
 
     def post(self, event: events.Event) -> None:
+        """Queues an event for the core. The node's own events are never refused."""
         self._inbox.put_nowait(event)
 
     def take_orders(self, orders: Sequence[Order]) -> None:
-        """Queues unverified orders unless the inbox is full. Heartbeats bring them again."""
+        """Queues unverified orders.
+
+        If the inbox is full they are dropped, and heartbeats bring them again.
+        """
         if self._inbox.qsize() < INBOX_MAX:
             self.post(events.OrdersFound(tuple(orders)))
 
     def take_message(self, peer: str, body: bytes) -> bool:
-        """Queues a peer's message unless the inbox is full. Raises PeerError if it is malformed."""
+        """Queues a peer's message, or returns False if the inbox is full.
+
+        Raises PeerError if the message is malformed.
+        """
         if self._inbox.qsize() >= INBOX_MAX:
             return False
         message = wire.unpack(body)
@@ -163,11 +182,14 @@ class NodeShell:
         return True
 
     def _reports_twin(self, heartbeat: wire.Heartbeat) -> bool:
+        """Returns whether the sender has seen a later incarnation of this node than the running
+        one."""
         state = self.node.state
         ours = (each for each in heartbeat.sightings if each.peer == state.me)
         return any(each.incarnation > state.config.incarnation for each in ours)
 
     def _carry_out(self, action: actions.Action) -> None:
+        """Starts an action that all strategies share, and passes any other to the strategy."""
         match action:
             case actions.Send(peer, message):
                 self._send(peer, message)
@@ -212,11 +234,13 @@ class NodeShell:
         return await self.learner.score(anchors)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Runs `work` in a task that is cancelled when the node leaves."""
         task = self._tasks.create_task(work, name=name)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
     def _send(self, peer: PeerId, message: wire.Message) -> None:
+        """Starts sending a message, or drops it if too many are already in flight to that peer."""
         if self._sending[peer] >= SENDS_PER_PEER_MAX:
             self.dropped_sends[message.kind] += 1
             return
@@ -226,7 +250,7 @@ class NodeShell:
 
     async def _deliver(self, peer: PeerId, body: bytes) -> None:
         try:
-            await self.storage.written()  # what it says of merges must outlive this process
+            await self.storage.written()  # A merge must be on disk before a message mentions it.
             await self.exchange.send(peer, body)
         except Expected as error:
             logger.debug("a message to %s did not arrive: %s", peer, error)
@@ -238,16 +262,20 @@ class NodeShell:
                 self._all_sent.set()
 
     def tell(self, text: str, log: logging.Logger = logger, *, is_essential: bool = False) -> None:
-        """Adds a line to the log and the status page. Brief output shows only essential ones."""
+        """Adds a line to the log and to the status page.
+
+        Brief terminal output shows the line only if it `is_essential`.
+        """
         self.notes.append((asyncio.get_running_loop().time(), text))
         log.info("%s", text, extra=ESSENTIAL if is_essential else None)
 
     def merged(self) -> None:
+        """Notes that a merge was applied. The status shows when the first one was."""
         if self.first_merge_at is None:
             self.first_merge_at = asyncio.get_running_loop().time()
 
     def report_damage(self, error: BaseException) -> None:
-        """Tells the core of a corrupt state, unless that state has been replaced meanwhile."""
+        """Tells the core if `error` is about a corrupt state that is still the current one."""
         if isinstance(error, StateDamagedError):
             damaged = error.state
             logger.warning("%s", error)

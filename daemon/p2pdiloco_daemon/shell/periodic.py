@@ -1,4 +1,7 @@
-"""A node's background tasks: discovery, saving, and progress reports."""
+"""A node's background tasks: finding members in the DHT, saving, and handling a settle request.
+
+A *look* is one announcement of this node in the DHT, together with one lookup of the members.
+"""
 
 import asyncio
 import logging
@@ -23,19 +26,24 @@ from p2pdiloco_daemon.system.waiting import is_set_within
 
 SAVE_PERIOD_S = 2.0
 DISCOVERY_S = (1.0, 60.0)
-"""First and longest pause between looks into the DHT; it doubles."""
+"""The first and the longest pause between two looks. The pause doubles each time."""
 SLOW_DISCOVERY_S = 240.0
-"""The longest pause on a slow link, since a look costs some 40 kB. The record lasts 600 s."""
+"""The longest pause on a slow link, because a look costs about 40 kB. It stays well below the 600 s
+for which the DHT keeps this node's record."""
 LEARNER_ROLE = "learner"
 OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
-"""Members whose addresses are kept: a restart finds the swarm when no bootstrap peer is left."""
+"""The number of members whose addresses are saved. With them, a restarted node finds the swarm even
+if no bootstrap peer is left."""
 
 logger = logging.getLogger(__name__)
 
 
 class SettleRequest:
-    """The page's request to settle, passed on to the node once there is one."""
+    """Holds a request to settle, which means to stop training and let the last merges arrive.
+
+    The status page can take the request before the node has a core.
+    """
 
     def __init__(self) -> None:
         self.asked = asyncio.Event()
@@ -47,6 +55,7 @@ class SettleRequest:
 async def drain_when_asked(
     request: SettleRequest, learner: Learner, shell: NodeShell, report: LearnerReport
 ) -> None:
+    """Waits for a request to settle, and then pauses the learner and tells the core."""
     await request.asked.wait()
     learner.pause()
     report.paused = True
@@ -72,8 +81,11 @@ async def discover(
     look_again: asyncio.Event,
     roles: tuple[str, ...] = (LEARNER_ROLE,),
 ) -> None:
-    """Announces this node and looks up members, with a backoff that `look_again` resets. While
-    the last look agrees with the heartbeats, it takes the longest pause."""
+    """Keeps announcing this node in the DHT, and posts the members that it finds there.
+
+    The pauses between looks grow, and `look_again` resets them. While the members of the last look
+    are exactly those whose heartbeats arrive, the longest pause is used.
+    """
     discovery = Discovery(host, run_id)
     host.consult(discovery)
     remembered = await storage.disk.run(storage.load_peers)
@@ -107,7 +119,7 @@ async def discover(
             pause_s = min(2 * pause_s, longest_s)
             if _needs_look(state, members, now() - looked_at):
                 break
-            with suppress(OSError):  # the next full look reports a DHT that does not answer
+            with suppress(OSError):  # The next full look reports a DHT that does not answer.
                 await discovery.look_up_relays()
         else:
             look_again.clear()
@@ -115,6 +127,7 @@ async def discover(
 
 
 def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bool:
+    """Returns whether the last look, which `found` these members, is too old or out of date."""
     is_slow = state.config.adaptive and 0 < 1e6 * state.uplink_mb_s < SLOW_LINK
     alive = {member.peer for member in state.membership.alive(state.now)}
     is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
@@ -122,7 +135,10 @@ def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bo
 
 
 async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:
-    """Saves the ledger and deferred writes, and measures the disk, every few seconds."""
+    """Saves the ledger and the deferred writes every few seconds, as far as the budget allows.
+
+    It also answers an export's request to save, and measures the disk space in use.
+    """
     while True:
         await asyncio.sleep(SAVE_PERIOD_S)
         if storage.ledger_bucket.allows():

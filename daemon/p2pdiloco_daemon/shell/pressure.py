@@ -1,8 +1,9 @@
-"""Measures the machine's load once a second, for the pacer.
+"""Measures the machine's load once a second, so that the pacer can choose good times to merge.
 
-It covers other programs' CPU use, the uplink, queued disk writes, and served requests. A local
-server may report its latencies (`POST /api/served`), from which the node learns the cost of a sync.
-While none does, the node learns from the completions of its own rollout worker.
+The load has four sources: other programs' CPU use, the uplink, queued disk writes, and served
+requests. A local server may report its latencies (`POST /api/served`), from which the node learns
+how much a merge delays answers. While no server reports, the node learns that from the completions
+of its own rollout worker.
 """
 
 import asyncio
@@ -30,13 +31,14 @@ POLL_S = 0.25
 LOOKS = 4
 """The pacer is updated after this many samples."""
 SPANS_KEPT = 240
-"""One minute of samples. Answers that are reported later count as undisturbed."""
+"""The number of sampled intervals that are kept, which is one minute's worth. An answer that is
+reported later than that counts as undisturbed by merges."""
 SILENT_S = 10.0
 """A local server that reports nothing for this long counts as gone."""
 ANSWERS_MAX = 1000
-"""One report holds at most this many answers, more than a machine gives in a second."""
+"""The most answers in one report. That is more than a machine gives in a second."""
 _NOT_BODIES = ("message", "records", "spec")
-"""Kinds of traffic that never stop."""
+"""The kinds of traffic that never stop, and so are no sign of a merge in flight."""
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +47,11 @@ Load = Annotated[float, Field(ge=0, le=1e6, allow_inf_nan=False)]
 
 
 class ServedAnswer(NamedTuple):
-    """A request that was answered `seconds_ago`; `load` was what was asked of the server when it
-    came, best in requests per second over some seconds."""
+    """A request that a local server answered `seconds_ago`.
+
+    `load` is the demand on the server when the request came. The best measure of it is requests per
+    second, averaged over a few seconds.
+    """
 
     seconds_ago: Duration
     latency_s: Duration
@@ -55,8 +60,10 @@ class ServedAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServedReport:
-    """The report that a server on this machine posts about once a second: its latency target, the
-    load now, and the answers since its last report."""
+    """The report that a server on this machine posts about once a second.
+
+    It has the server's latency target, its present load, and the answers since its last report.
+    """
 
     target_s: Duration
     load: Load
@@ -67,14 +74,17 @@ _REPORT = TypeAdapter(ServedReport)
 
 
 class ServedLog:
-    """Buffers a local server's reports for the pacer. `busy` is its seconds of answering per
-    second. Reports and reads are not in step, so a read without a new report repeats the last
-    rates."""
+    """Buffers a local server's reports for the pacer.
+
+    `busy` is the server's seconds of answering per second, which is its mean number of active
+    requests. Reports and reads are not synchronized, so a read that finds no new report repeats the
+    last rates.
+    """
 
     def __init__(self) -> None:
         self._target_s = self._load = 0.0
         self._answers: deque[tuple[float, ServedAnswer]] = deque(maxlen=ANSWERS_MAX)
-        """(when it was answered, answer)"""
+        """The answers since the last read, each after the time at which it was given."""
         self._heard_at: float | None = None
         self._reported = False
         self._passed_s = 0.0
@@ -82,7 +92,7 @@ class ServedLog:
         self._rate = self.busy = 0.0
 
     def take(self, body: bytes) -> None:
-        """Takes a report in JSON. Raises UserError for anything else."""
+        """Adds a report that is given as JSON. Raises UserError if it is invalid."""
         try:
             report = _REPORT.validate_json(body)
         except ValidationError as error:
@@ -95,7 +105,10 @@ class ServedLog:
         self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
 
     def since_last(self, now: float, spent_s: float, syncs: "SyncSpans") -> Served | None:
-        """Returns what was served in the last `spent_s`; None when nobody serves here."""
+        """Returns what was served since the last call, which was `spent_s` ago.
+
+        Returns None if no local server is reporting.
+        """
         if self._heard_at is None or now > self._heard_at + SILENT_S:
             self._answers.clear()
             self._passed_s = self._rate = self.busy = 0.0
@@ -122,7 +135,11 @@ class SyncSpans:
         self._looked_at = 0.0
 
     def look(self, now: float, moved: int, computed: int, *, computing: bool) -> None:
-        """Takes a sample: the totals of `moved` bytes of bodies and of `computed` jobs."""
+        """Takes a sample, and records the interval since the last one if a sync was active in it.
+
+        `moved` is the total of payload bytes sent and received, and `computed` is the total of jobs
+        that the worker thread has finished.
+        """
         seen = moved, computed
         if computing or (self._before is not None and seen != self._before):
             self.add(self._looked_at, now)
@@ -132,6 +149,7 @@ class SyncSpans:
         self._spans.append((start, end))
 
     def overlap(self, start: float, end: float) -> bool:
+        """Returns whether a sync was in flight at any time between `start` and `end`."""
         return any(began < end and start < ended for began, ended in self._spans)
 
 
@@ -143,10 +161,10 @@ class Processors:
         self._before = self._read()
 
     def share_of_others(self) -> float:
-        """Returns the share since the last call; 0 if the machine does not tell."""
+        """Returns the share since the last call, or 0 if the system does not report it."""
         try:
             before, self._before = self._before, self._read()
-        except OSError as error:  # no file can be opened
+        except OSError as error:  # The process may be out of file descriptors.
             logger.debug("the use of the processors is not known: %s", error)
             return 0.0
         total_s, idle_s, own_s = (b - a for a, b in zip(before, self._before, strict=True))
@@ -155,13 +173,16 @@ class Processors:
         return min(1.0, max(0.0, (total_s - idle_s - own_s) / total_s))
 
     def _read(self) -> tuple[float, float, float]:
-        """Returns CPU seconds: total, idle, and of this daemon with its live and ended children."""
+        """Returns the machine's total CPU seconds, its idle ones, and this daemon's own.
+
+        The daemon's seconds include those of its running and ended children.
+        """
         times = psutil.cpu_times()
         own_s = 0.0
         for process in (self._own, *self._own.children(recursive=True)):
             try:
                 used = process.cpu_times()
-            except psutil.Error:  # it has just ended
+            except psutil.Error:  # The process has just ended.
                 continue
             own_s += used.user + used.system + used.children_user + used.children_system
         return sum(times[:8]), times.idle + getattr(times, "iowait", 0.0), own_s
@@ -174,7 +195,7 @@ class Saves(Protocol):
 
 
 class Serves(Protocol):
-    """Tells what the rollout worker has in progress, and what it has done."""
+    """Tells which requests the rollout worker has in progress, and which it has completed."""
 
     running: int
     waiting: int
@@ -191,8 +212,11 @@ async def measure_machine(
     rollouts: Serves | None = None,
     token_target_s: float | None = None,
 ) -> None:
-    """Posts measurements until cancelled. The mean number of active requests has the unit of
-    `ServedLog.busy`, so the two add up."""
+    """Posts a `MachineMeasured` event once a second, until it is cancelled.
+
+    The serving pressure is the mean number of active requests, capped at 1. It adds up those of a
+    local server (`ServedLog.busy`) and those of the rollout worker.
+    """
     loop, spans, processors = asyncio.get_running_loop(), SyncSpans(), Processors()
     told_at = loop.time()
     while True:
@@ -221,7 +245,10 @@ async def measure_machine(
 def _own_answers(
     rollouts: Serves, spans: SyncSpans, told_at: float, now: float, target_s: float | None
 ) -> Served | None:
-    """Returns the rollout worker's completions. Its installs of weights count as syncs."""
+    """Returns the rollout worker's completions.
+
+    The times in which it installs weights count as syncs.
+    """
     while rollouts.installs:
         spans.add(*rollouts.installs.popleft())
     own = rollouts.completions.since_last(now, now - told_at, spans.overlap, target_s)
@@ -229,6 +256,7 @@ def _own_answers(
 
 
 def _bodies(traffic: Traffic) -> int:
+    """Returns the total bytes sent and received, without the kinds of traffic that never stop."""
     both = (traffic.up, traffic.down)
     return sum(each.total() - sum(each[kind] for kind in _NOT_BODIES) for each in both)
 

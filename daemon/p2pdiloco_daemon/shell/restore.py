@@ -1,4 +1,4 @@
-"""Restores the core of a node from its verified spec and its directory."""
+"""Builds a node's core at its start, from the verified spec and from what its directory holds."""
 
 import logging
 import random
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Signer:
-    """The core's view of the node's key and of the keys in peer ids."""
+    """Signs with this node's key and verifies other peers' signatures, on behalf of the core."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -58,7 +58,10 @@ def restore_node(
     credential: Credential | None = None,
     machine: int = 0,
 ) -> Node:
-    """Builds the core from what is on disk. This blocks. `name` is from `checked_name`."""
+    """Builds the core from the logs and the ledger on disk.
+
+    This blocks. `name` must have passed `checked_name`.
+    """
     spec, signer = signed.spec, _Signer(identity)
     storage.me = PeerId(identity.peer_id)
     config = config_from_spec(spec, signed.run_id, storage.me)
@@ -89,8 +92,11 @@ def restore_node(
 
 
 def next_incarnation(before: object, now: float) -> int:
-    """Returns a number above the saved one, `before`. The wall clock `now` covers a lost file,
-    since peers ignore an incarnation older than the last that they saw."""
+    """Returns the incarnation for this start, which is above the saved one, `before`.
+
+    Peers ignore an incarnation that is older than the last one they saw. The result is therefore at
+    least the wall clock, `now`, which also works if the saved file was lost.
+    """
     match before:
         case int(last) if 0 <= last < INCARNATION_MAX:
             return max(last + 1, int(now))

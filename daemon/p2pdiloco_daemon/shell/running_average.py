@@ -1,8 +1,9 @@
-"""Keeps the average of recent models on disk while the run has no end.
+"""Keeps a running average of recent models on disk, for as long as the run has no end.
 
-It is for evaluation and exports. Training never reads it, and peers never exchange it. Its readers
-add the newest state themselves, so the files may lag, and need no last write when the run ends. A
-sample is written together with the lineage, so it may wait in memory for the `write_budget`.
+Only evaluations and exports use the average. Training never reads it, and peers never exchange it.
+Its readers add the newest state themselves, so the files may lag behind, and need no last write
+when the run ends. A sample is written together with the lineage, so it may wait in memory until the
+`write_budget` allows that.
 """
 
 import asyncio
@@ -26,7 +27,8 @@ POLL_S = 1.0
 DUTY_CYCLE = 0.02
 """The share of the time that samples may take, so a large model is sampled less often."""
 DECAY_MIN = GROWTH**4
-"""The least ratio of the run's end to its tokens until then that leaves time for a decay."""
+"""The average is dropped if the run gets an end beyond this multiple of the tokens merged so far.
+Such an end leaves time for the learning rate to decay."""
 
 logger = logging.getLogger(__name__)
 
@@ -41,9 +43,10 @@ class RunningAverage:
         self._tokens_before_end = 0
         """The merged tokens when the run was last seen without an end."""
         self._unwritten: dict[int, Averaged] = {}
-        """Used in the disk thread."""
+        """By fragment, the samples that wait for the write budget. Only the disk thread uses it."""
 
     async def run(self) -> None:
+        """Samples each fragment whenever a sample is due, until it is cancelled."""
         fragments = [fragment.index for fragment in self._storage.replica.fragments]
         for p in fragments:
             if label := await self._storage.disk.run(self._files.label, p):
@@ -54,18 +57,24 @@ class RunningAverage:
                 await self._pause(await self._sample_if_due(p) / DUTY_CYCLE)
 
     async def _pause(self, seconds: float) -> None:
-        """Waits, and looks for an end meanwhile: a cool-down may be over before the pause is."""
+        """Waits, and keeps checking whether the run has got an end.
+
+        A short decay could otherwise be over before this pause is.
+        """
         while seconds > 0:
             await asyncio.sleep(min(seconds, POLL_S))
             seconds -= POLL_S
             self._drop_if_decaying()
 
     def can_add(self, states: Sequence[FragmentState]) -> bool:
-        """Returns whether the core has learnt of all these states yet."""
+        """Returns whether the core has the records of all these states, as `up_to` requires."""
         return all(map(self._position, states))
 
     async def up_to(self, states: Sequence[FragmentState]) -> list[Averaged] | None:
-        """Returns each fragment's average with these held states added, if there is one."""
+        """Returns each fragment's average with the given state added.
+
+        Returns None if there is no average, or if the core does not know one of the states yet.
+        """
         self._drop_if_decaying()
         placed = [(state, position) for state in states if (position := self._position(state))]
         if not self._labels or len(placed) < len(states):
@@ -73,6 +82,7 @@ class RunningAverage:
         return [await self._with(state, position) for state, position in placed]
 
     def _drop_if_decaying(self) -> None:
+        """Drops the average if the run now has an end that leaves time for a decay."""
         end, labels = self._node.state.end_tokens, self._labels
         if not end:
             self._tokens_before_end = self._node.strategy.tokens_merged
@@ -106,6 +116,7 @@ class RunningAverage:
         return now() - started
 
     def _keep(self, fragment: int, label: Label, averaged: Averaged, digest: str) -> None:
+        """Hands a sample to the lineage log, which writes it now or with the next snapshot."""
         self._unwritten[fragment] = averaged
         write = partial(self._write, fragment, label, digest)
         self._storage.log.keep_average(fragment, averaged.values.nbytes, write)
@@ -118,12 +129,14 @@ class RunningAverage:
         return self._unwritten.get(fragment) or self._files.read(fragment)
 
     async def _with(self, state: FragmentState, position: Position) -> Averaged:
+        """Returns the fragment's stored average with `state` added. Nothing is written."""
         storage = self._storage
         before = await storage.disk.run(self._read, state.fragment)
         scratch = storage.store.scratch
         return await storage.compute(with_newest, before, position, state.anchor, scratch)
 
     def _position(self, state: FragmentState) -> Position | None:
+        """Returns the state's place in its lineage, or None if the core does not have it yet."""
         core = self._node.state
         if core.config.gossip or not state.version:
             return Position(state.version, state.digest)

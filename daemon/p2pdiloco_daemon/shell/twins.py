@@ -1,7 +1,8 @@
-"""Keeps a node in its run while a copy of it comes and goes; see `membership.key_use`.
+"""Keeps a node in its run while a *twin* comes and goes; see `membership.key_use`.
 
-Peers take the copy for a restart of this node, and ignore our heartbeats from then on. The node
-therefore takes a higher incarnation, as a restart would.
+A twin is a copy of the node's directory that runs elsewhere with the same key. Peers take it for a
+restart of this node, and ignore our heartbeats from then on. This node therefore takes a higher
+incarnation, as a restart would.
 """
 
 import asyncio
@@ -13,11 +14,11 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 POLL_S = 1.0
 
 LOOK_PAUSE_S = (4.0, 240.0)
-"""The first and longest pause between the looks into the DHT that rumours cause. It doubles."""
+"""The first and the longest pause between DHT lookups for a rumoured twin. The pause doubles."""
 
 
 async def outlast_twins(shell: NodeShell, key_use: KeyUse, look_again: asyncio.Event) -> None:
-    """Looks for proof when a peer reports a twin, and outranks a twin that is proven."""
+    """Looks for proof in the DHT when a peer reports a twin, and outranks a proven twin."""
     now = asyncio.get_running_loop().time
     pause_s, longest_s = LOOK_PAUSE_S
     may_look_at = now()
@@ -29,14 +30,18 @@ async def outlast_twins(shell: NodeShell, key_use: KeyUse, look_again: asyncio.E
             look_again.set()
             may_look_at = now() + pause_s
             pause_s = min(2 * pause_s, longest_s)
-        # This also follows the twin's end, because its goodbye has counted for this node too.
+        # This also happens when the twin ends, because peers take its goodbye for ours.
         if key_use.twin != twin and not key_use.is_later:
             _outrank(shell, key_use.twin_wrote_at)
         twin = key_use.twin
 
 
 def _outrank(shell: NodeShell, twin_wrote_at: float) -> None:
-    """The twin's incarnation is one above that which it copied, or its clock at its start."""
+    """Takes an incarnation above the twin's.
+
+    The twin's own is either one above the incarnation that it copied, or the time on its clock at
+    its start.
+    """
     state = shell.node.state
     highest = max(state.config.incarnation + 1, int(twin_wrote_at))
     state.config = replace(state.config, incarnation=highest + 1)

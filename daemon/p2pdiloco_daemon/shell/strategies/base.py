@@ -1,4 +1,4 @@
-"""The base of a strategy's handlers, for its actions and learner events."""
+"""The base class of a strategy's handlers, which carry out its actions and hear the learner."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -18,16 +18,22 @@ _SCORING = Activity.SCORING.name
 
 
 class StrategyHandlers(ABC):
+    """Does the I/O of one strategy.
+
+    This base installs fragments and relays the learner's events.
+    """
+
     served: GossipSource | None = None
-    """The vectors that peers may fetch, beside the node's storage."""
+    """The gossip vectors that peers may fetch from this node, if the strategy has any."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = shell.storage
         self._offered: dict[int, learners.Snapshot] = {}
-        """By fragment, the newest snapshot that a merge may contain. Later work can be kept."""
+        """By fragment, the newest learner snapshot that a merge may contain. The learner may keep
+        what it has learnt after that snapshot."""
         self._speed: RolloutSpeed | None = None
-        """The speed of a learner that has waited for rollouts."""
+        """Measures the learner's speed, once the learner has had to wait for rollouts."""
         self._is_scoring = False
 
     @abstractmethod
@@ -35,6 +41,7 @@ class StrategyHandlers(ABC):
         """Starts one of the strategy's actions. Its answer is posted as an event."""
 
     def install(self, action: actions.InstallFragment) -> None:
+        """Gives the learner the current state of a fragment, from which it continues to train."""
         p, learner = action.fragment, self._shell.learner
         state, offered = self._storage.replica.state(p), self._offered.pop(p, None)
         assert state, f"fragment {p} is not held"
@@ -42,7 +49,7 @@ class StrategyHandlers(ABC):
             return
         if action.progress is not None:
             learner.follow(action.progress)
-        # A kept difference could make a variance negative.
+        # Buffers keep no local change, because that could make a variance negative.
         keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
         if (lookahead := self._storage.lookahead(p)) or keep:
             start = Weights(state.anchor, lookahead)
@@ -51,7 +58,10 @@ class StrategyHandlers(ABC):
             learner.install(p, state.version, state.anchor)
 
     def on_learner(self, event: learners.LearnerEvent) -> None:  # noqa: C901 (one case for each)
-        """Posts what the core has to know. Counters must reach it in their order."""
+        """Translates a learner's event into the core's.
+
+        Steps and tokens must reach the core in the order in which the learner has reported them.
+        """
         post = self._shell.post
         match event:
             case messages.Ready():
@@ -83,7 +93,7 @@ class StrategyHandlers(ABC):
         """Does the strategy's background work, if it has any, until it is cancelled."""
 
     def disagreement(self) -> view.Disagreement | None:
-        """Returns the distance to the partners; None where replicas are identical."""
+        """Returns the distance to the gossip partners, or None if all replicas are identical."""
         return None
 
 

@@ -1,4 +1,7 @@
-"""Adds gossip below the quorum: learners exchange and blend their values."""
+"""The I/O of a quorum run that gossips while too few members are present for a merge.
+
+The learners then exchange their local values with partners, and blend them.
+"""
 
 import numpy as np
 
@@ -15,13 +18,17 @@ from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 
 
 class HybridHandlers(QuorumHandlers):
+    """Adds the actions that take, fetch and blend learners' values to the quorum's handlers."""
+
     def __init__(self, shell: Shell, settings: MixSettings, shares_data: bool = True) -> None:
         super().__init__(shell, shares_data)
         self.served = self._vectors = Vectors(shell.storage, settings)
         self._takes: dict[int, actions.TakeValues] = {}
+        """The actions that wait for a learner snapshot, by the id of the request."""
         self._blends: dict[int, actions.BlendValues] = {}
+        """By fragment, the blend that the learner has yet to confirm."""
         self._versions: dict[int, int] = {}
-        """By fragment, the version from which the latest copy was trained."""
+        """By fragment, the version from which the values that were taken last had been trained."""
 
     def carry_out(self, action: actions.Action) -> None:
         shell = self._shell
@@ -54,6 +61,7 @@ class HybridHandlers(QuorumHandlers):
                 self._blends.clear()
 
     async def _blend(self, action: actions.BlendValues) -> None:
+        """Computes how the partners' values change ours, and sends that change to the learner."""
         p = action.fragment
         try:
             swap = self._vectors.offered(MixId(p, action.round, "local"))
@@ -70,6 +78,7 @@ class HybridHandlers(QuorumHandlers):
             self._values_lost(action, LEARNER_DIED)
 
     def _blended(self, event: messages.Blended) -> None:
+        """Tells the core whether the learner has applied a blend."""
         if action := self._blends.pop(event.fragment, None):
             if event.done:
                 self._shell.post(events.ValuesBlended(action.fragment, action.round))

@@ -1,4 +1,5 @@
 """The I/O of quorum merges.
 
-Begin with `handlers.py`, which prepares contributions, and pulls and merges them at a synchronizer.
+Begin with `handlers.py`, which prepares contributions, and at a synchronizer pulls and merges them.
+`audits.py` recomputes other nodes' merges, and `checks.py` does the I/O of trials.
 """

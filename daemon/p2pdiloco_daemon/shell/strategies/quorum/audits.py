@@ -1,4 +1,4 @@
-"""Fetches the contributions that a record names, and recomputes its merge."""
+"""Audits a merge: fetches the contributions that its record names, and recomputes the merge."""
 
 import asyncio
 from collections.abc import Sequence
@@ -15,17 +15,21 @@ from p2pdiloco_daemon.shell.catch_up import fetch_checked
 from p2pdiloco_daemon.shell.interface import Expected, Shell, reason_of
 
 FETCHES_MAX = 4
-"""Payloads that one audit downloads at once, with as many chunks in flight. It has slots of its
-own, so that no merge queues behind it."""
+"""The most payloads, and the most chunks, that one audit downloads at once. An audit has download
+slots of its own, so that no merge queues behind it."""
 
 
 class _Wanted(NamedTuple):
+    """A payload that an audit needs: a contribution, or the merge itself."""
+
     author: PeerId
     digest: str
     num_bytes: int
 
 
 class Audits:
+    """Carries out `AuditMerge` and `DropProof`. A *proof* is the payloads of a false merge."""
+
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = storage = shell.storage
@@ -37,6 +41,11 @@ class Audits:
         self._storage.disk.save("proofs", self._storage.audit_files.drop_proof, digest)
 
     async def audit(self, action: actions.AuditMerge) -> None:
+        """Recomputes a merge, and posts `MergeAudited`, or `AuditFailed` if a payload is
+        unavailable.
+
+        If the merge is false, its payloads are saved so that other members can verify that.
+        """
         record, storage, post = action.record, self._storage, self._shell.post
         own = _Wanted(record.synchronizer, record.payload_digest, record.payload_bytes)
         inputs = [_Wanted(p.peer, *p.attestation[:2]) for p in record.contributors if p.attestation]
@@ -59,7 +68,7 @@ class Audits:
         post(events.MergeAudited(record, flaw))
 
     def _is_owed(self, action: actions.AuditMerge) -> bool:
-        """Whether the synchronizer was asked for the inputs, and was obliged to have them."""
+        """Returns whether the synchronizer was asked for the inputs while it had to keep them."""
         record = action.record
         register = self._shell.node.state.registers[record.fragment]
         age = max(register.version, register.newest_seen) - record.version
@@ -84,11 +93,12 @@ class Audits:
             failure = errors.exceptions[0]
         else:
             return found
-        raise failure  # within `except*`, Python 3.11.2 would wrap it in a group again
+        raise failure  # Inside `except*`, Python 3.11.2 would wrap it in a group again.
 
     async def _get(
         self, record: Record, wanted: _Wanted, donors: Sequence[PeerId], slots: asyncio.Semaphore
     ) -> Buffer:
+        """Returns a payload from local storage, or else from its author and the donors."""
         storage, node = self._storage, self._shell.node.state
         key = record.fragment, record.version, wanted.digest
         kept = await storage.disk.run(storage.audit_files.read, wanted.digest)

@@ -1,4 +1,8 @@
-"""Keeps a fallback, and evaluates the swarm's model for a check of unwitnessed work."""
+"""The I/O of a trial, which checks unwitnessed work by its held-out loss.
+
+The node keeps its current model as a *fallback*, to which it can revert, and evaluates the swarm's
+model.
+"""
 
 import asyncio
 import math
@@ -10,18 +14,23 @@ from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import logging_store_errors
 
 DEADLINE_S = 600.0
-"""The longest wait for a whole model. The evaluation has a deadline of its own."""
+"""The longest wait until all fragments of the model are here. The evaluation that follows has a
+deadline of its own."""
 POLL_S = 0.05
 DROP_RETRY_S = 5.0
 
 
 class Checks:
+    """Carries out the actions `KeepFallback`, `DropFallback` and `ScoreModel`."""
+
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._storage = shell.storage
         self._num_kept = 0
+        """Counts the requests to keep a fallback, so that a late drop notices a newer one."""
 
     async def keep_fallback(self) -> None:
+        """Keeps the current model as the fallback, and posts `FallbackKept` with any failure."""
         self._num_kept += 1
         async with self._storage.fallback_lock:
             try:
@@ -44,8 +53,11 @@ class Checks:
             await asyncio.sleep(DROP_RETRY_S)
 
     async def _is_only_whole_model(self) -> bool:
-        """Whether the run has ended, and the disk fails to take the fallback's successor. No
-        further training would then mend the mix of both that is in the logs."""
+        """Returns whether the fallback is the only whole model on disk, and must therefore stay.
+
+        That is so if the run has ended and the disk refuses the new model. The logs then hold a mix
+        of both models, which no further training will repair.
+        """
         if not self._shell.node.state.is_ending:
             return False
         self._storage.flush()
@@ -53,6 +65,8 @@ class Checks:
         return bool(self._storage.disk.error)
 
     async def score(self) -> None:
+        """Evaluates the current model, and posts `ModelScored` with its loss or with the
+        failure."""
         try:
             model = await self._model()
             measured = await self._shell.held_out_loss([held.state.anchor for held in model])

@@ -1,4 +1,8 @@
-"""Prepares contributions; at the synchronizer, pulls and merges them."""
+"""The handlers of the quorum strategy.
+
+On every member they encode the learner's outer gradient as a contribution. On a round's
+synchronizer they also pull the contributions, screen them and merge them.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -23,18 +27,26 @@ from p2pdiloco_daemon.shell.strategies.quorum.checks import Checks
 
 
 class QuorumHandlers(StrategyHandlers):
+    """Carries out the quorum strategy's actions, and posts the event that answers each."""
+
     def __init__(self, shell: Shell, shares_data: bool = True) -> None:
-        """Sets up the handlers. With `shares_data`, all members train on the same data."""
+        """Sets up the handlers.
+
+        `shares_data` says that all members train on the same data, so that the directions of their
+        contributions should agree.
+        """
         super().__init__(shell)
         self._screener = Screener(shell, shares_data)
         self._audits = Audits(shell)
         self._checks = Checks(shell)
         self._snapshots: dict[int, actions.PrepareContribution] = {}
+        """The actions that wait for a learner snapshot, by the id of the request."""
         self._num_installs: Counter[int] = Counter()
         self._installed: dict[int, FragmentState | None] = {}
         """By fragment, the state that the learner was last given."""
         self._behind: dict[int, FragmentState | None] = {}
-        """The same for the fragments whose newest install was skipped."""
+        """For each fragment whose newest install was skipped, the state that the learner still
+        has."""
 
     def carry_out(self, action: actions.Action) -> None:  # noqa: C901 (one case for each action)
         match action:
@@ -93,6 +105,10 @@ class QuorumHandlers(StrategyHandlers):
         super().on_learner(event)
 
     def _ask_for_snapshot(self, action: actions.PrepareContribution) -> None:
+        """Starts a contribution by asking the learner for its values of the fragment.
+
+        With `at_once`, the learner's last snapshot is used instead of a new one.
+        """
         learner, p, base = self._shell.learner, action.round.fragment, action.round.version - 1
         if behind := self._behind.get(p):
             base = behind.version
@@ -114,6 +130,10 @@ class QuorumHandlers(StrategyHandlers):
     async def _encode(
         self, action: actions.PrepareContribution, taken: learners.Snapshot, num_installs: int
     ) -> None:
+        """Encodes a learner snapshot, and posts `ContributionPrepared` or `ContributionFailed`.
+
+        `num_installs` is the fragment's count of installs when the encoding was started.
+        """
         round_id, counters = action.round, (taken.steps, taken.tokens)
         try:
             values = taken.values
@@ -134,6 +154,8 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.post(events.ContributionPrepared(round_id, *counters, num_bytes, digest))
 
     async def _pull(self, round_id: RoundId, peer: PeerId) -> None:
+        """Adds a member's contribution to a round, and posts `ContributionPulled` or
+        `PullFailed`."""
         try:
             got = await self._contribution(round_id, peer)
             digest = await self._storage.rounds.add(round_id, peer, got.payload)
@@ -165,6 +187,8 @@ class QuorumHandlers(StrategyHandlers):
         )
 
     async def _merge_group(self, action: actions.MergeGroup) -> None:
+        """Merges a group's contributions into one, which the upstream node of the round then
+        pulls."""
         try:
             merged = await self._storage.rounds.aggregate(
                 action.round, action.parts, action.density
@@ -176,6 +200,10 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
 
     async def _merge(self, action: actions.MergeRound) -> None:
+        """Merges a round's contributions, and posts `RoundMerged` or `MergeFailed`.
+
+        The result becomes the current state only when the core commits it.
+        """
         try:
             merge = await self._storage.rounds.merge(
                 action.round,
@@ -201,7 +229,7 @@ class QuorumHandlers(StrategyHandlers):
 
 
 class Screener:
-    """Screens contributions for outliers. It skips rounds while busy, to bound its memory."""
+    """Screens contributions for outliers. To bound its memory, it skips rounds while it is busy."""
 
     def __init__(self, shell: Shell, shares_data: bool) -> None:
         self._shell = shell
@@ -210,8 +238,11 @@ class Screener:
         self._responses = [Responses(SystemRandom()) for _ in shell.storage.replica.fragments]
 
     def start(self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]) -> None:
-        """Starts screening a round. It skips RL, where an honest step may have no gradient, and
-        buffers, whose change follows the data and not the steps."""
+        """Starts screening a round, unless that would be pointless or misleading.
+
+        RL runs are skipped, because an honest step may have no gradient there. So are fragments of
+        buffers, whose change depends on the data and not on the number of steps.
+        """
         fragment = self._shell.storage.replica.fragments[action.round.fragment]
         abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
         if self._is_busy or abstains or len(action.parts) <= OTHERS_MIN:
