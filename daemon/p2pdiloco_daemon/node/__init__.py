@@ -1,6 +1,6 @@
-"""A member's node: startup, standby and status.
+"""A member's node: its startup, its standby and its status.
 
 `standby.py` serves the page and waits out a pause, before torch is imported. `app.py` then builds
-the parts in dependency order, with `assembly.py` for those that the bootstrap peer shares.
-`status.py` builds the status, from the `reporter.py` of a running core.
+the parts in dependency order, and `assembly.py` builds those that the bootstrap peer has too.
+`status.py` builds the status, and `reporter.py` adds the sections of a running core.
 """

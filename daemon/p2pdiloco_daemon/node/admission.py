@@ -1,4 +1,4 @@
-"""Stores a node's certificate, and stops the node when it becomes void."""
+"""Keeps a node's certificate of membership, and stops the node if that is revoked or expires."""
 
 import asyncio
 import logging
@@ -35,6 +35,7 @@ _ADVICE = {
         "ask the run's owner for a new one (if that cannot be, check this machine's clock)"
     ),
 }
+"""What the user is told for each reason why this node's own certificate is no longer valid."""
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +43,11 @@ logger = logging.getLogger(__name__)
 def open_gate(
     node_dir: NodeDirectory, identity: Identity, invite_text: str | None, orders: OrderLog
 ) -> Gate | None:
-    """Returns None for a run that is open to anybody. Only the certificate is kept on disk, never
-    the invite's key. Raises UserError if the node is no member. This blocks."""
+    """Returns the gate that checks peers' certificates, or None if the run is open to anybody.
+
+    A certificate is made from `invite_text` if the node needs a new one. Only the certificate is
+    kept on disk, never the invite's key. Raises UserError if the node is not a member. This blocks.
+    """
     path, invite = node_dir.directory / CERTIFICATE_FILE, invite_text and read_invite(invite_text)
     new = invite.certificate_for(identity.peer_id) if invite else None
     try:
@@ -65,8 +69,11 @@ def open_gate(
 async def keeping_membership(
     gate: Gate, directory: Path, on_end: Callable[[], object]
 ) -> AsyncIterator[None]:
-    """Saves each new countersignature. If the node stops being a member, `on_end` is called, and a
-    UserError is raised when the context is left."""
+    """Watches this node's membership during the block, and saves each new countersignature.
+
+    If the node stops being a member, `on_end` is called, and a UserError is raised when the block
+    is left.
+    """
     path = directory / CERTIFICATE_FILE
     keeping = asyncio.create_task(_keep(gate, path, saved=gate.certificate), name="membership")
     keeping.add_done_callback(lambda _: on_end())
@@ -79,6 +86,10 @@ async def keeping_membership(
 
 
 async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
+    """Polls the gate, logs new complaints and saves a changed certificate.
+
+    Raises UserError once the node is no longer a member.
+    """
     complaint, has_failed = None, False
     while True:
         _require_member(gate)
@@ -109,9 +120,10 @@ def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certifi
 
 
 def _replaces(new: Certificate, saved: Certificate, orders: OrderLog) -> bool:
-    """Returns whether the new certificate is to replace the saved one.
+    """Returns whether the new certificate should replace the saved one.
 
-    A member may be restarted with its old command line, or with a useless invite.
+    It should not if the member was restarted with its old invite, or with one that has expired or
+    was revoked.
     """
     peer, grant, _ = new.credential
     is_usable = grant.expires_at > time.time() and not orders.revocation_of(peer, grant.invite)

@@ -1,10 +1,10 @@
-"""The composition root: builds a member's parts in dependency order.
+"""The composition root of a member's node, which builds its parts in dependency order.
 
     page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
 
-The first two are in `context`, and replica, core and shell in `assembly`. Once the node has the
-spec it chooses a `Workload`, which takes part in the later steps. Teardown is the reverse of the
-reading order. The parts do not know this module.
+`context.py` builds the page and the network, and `assembly.py` the replica, the core and the shell.
+Once the node has the spec, it chooses a `Workload`, which takes part in the later steps. The parts
+are torn down in reverse order. None of them imports this module.
 """
 
 import asyncio
@@ -81,8 +81,11 @@ class RunContext:
 
 
 async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
-    """Runs a node until the run is finished, one of `stop_signals`, or `control` stops it. Returns
-    whether it has only stopped to pause or to start anew. Raises UserError."""
+    """Runs a node until its run is finished, a stop signal arrives, or `control` stops it.
+
+    Returns whether the node has stopped only to pause or to restart. Raises UserError for a problem
+    that the user can fix.
+    """
     with stop_signals(options.supervisor_fd) as signalled:
         async with (
             control.watching(),
@@ -117,6 +120,7 @@ async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
 
 
 def _choose_workload(context: NodeContext, signed: SignedSpec) -> Workload:
+    """Returns the workload for an RL run, for a node that serves text, or for plain training."""
     parts = MemberParts(
         signed=signed,
         options=context.options,
@@ -136,7 +140,8 @@ def _choose_workload(context: NodeContext, signed: SignedSpec) -> Workload:
 async def _provision(
     context: NodeContext, spec: RunSpec, storage: NodeStorage, workload: Workload
 ) -> Provisioner:
-    """Returns when the files for the first step are on disk, if the run carries any."""
+    """Gets the files that the first step needs, if the run has any, and returns their
+    provisioner."""
     status, network, run_id = context.status, context.network, context.node_dir.run_id
     members = partial(find_members, network, run_id, storage)
     donors = Donors(context.exchange, first_peers(context.node_dir), members, network.may_send_bulk)
@@ -156,7 +161,7 @@ async def _provision(
 
 
 async def _train(context: NodeContext, signed: SignedSpec) -> None:
-    """Trains in the run until the node is stopped."""
+    """Builds the storage, the core and the learner, and trains until the node is stopped."""
     workload = _choose_workload(context, signed)
     context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
     control, options = context.control, context.options
@@ -232,7 +237,7 @@ def _background_tasks(
     }
     tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
     background["progress"] = tell_progress(context.status.build)
-    if context.scripts is None:  # a script cannot be paused
+    if context.scripts is None:  # An attached script cannot be paused.
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
@@ -251,13 +256,17 @@ def _background_tasks(
 
 
 async def _until_finished(context: NodeContext, run: RunContext, learner: Learner) -> None:
+    """Waits for the end of the run, and then stops the node unless it is meant to stay."""
+
     async def stop_when_free() -> None:
+        """Stops the node, once the bootstrap peer on this machine no longer needs its learner."""
         if context.lender and context.lender.callers:
             run.shell.tell("this node stays to evaluate the final model for the bootstrap peer")
             await context.lender.until_released()
         context.stop.set()
 
-    stays = context.options.stays or context.options.attaches  # a script takes the final model
+    # An attached script still has to receive the final model.
+    stays = context.options.stays or context.options.attaches
     leave = None if stays else lambda: run.shell.start(stop_when_free(), "last evaluations")
     say = partial(_say_with_loss, context)
     await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit)
@@ -265,6 +274,7 @@ async def _until_finished(context: NodeContext, run: RunContext, learner: Learne
 
 
 def _say_with_loss(context: NodeContext, words: str) -> None:
+    """Prints `words` after the node's last losses."""
     losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
     context.options.say("\n".join([*losses, words]))
 
@@ -272,6 +282,8 @@ def _say_with_loss(context: NodeContext, words: str) -> None:
 async def _leave(
     shell: NodeShell, learner: Learner, workload: Workload, owner: asyncio.Task[None]
 ) -> None:
+    """Stops the learner and the workload, says goodbye to the peers, and waits for the core to
+    end."""
     async with asyncio.TaskGroup() as stops:
         stops.create_task(learner.stop())
         stops.create_task(workload.stop())
@@ -282,6 +294,7 @@ async def _leave(
 def _learning(
     context: NodeContext, run: RunContext, worker: Executor
 ) -> AbstractAsyncContextManager[Learner]:
+    """Returns the context that runs the learner: a child process, or the user's attached script."""
     options = _learner_options(context, run)
     on_event, anchors = partial(_on_learner, run), run.storage.replica.anchors
     if context.scripts is None:
@@ -309,7 +322,7 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
 
 
 def _budget(context: NodeContext, run: RunContext) -> int:
-    """Returns the host memory that the node's limit leaves for the learner and the workload."""
+    """Returns the bytes of host memory that the node's limit leaves for learner and workload."""
     if (limit := context.control.limits.memory_bytes) is None:
         return UNLIMITED
     taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
@@ -318,6 +331,7 @@ def _budget(context: NodeContext, run: RunContext) -> int:
 
 
 def _on_learner(run: RunContext, event: learners.LearnerEvent) -> None:
+    """Passes a learner's event to each part that needs it."""
     run.report.take(event, asyncio.get_running_loop().time())
     run.shell.strategy.on_learner(event)
     if isinstance(event, messages.ShardOpened) and run.provisioner.shards:

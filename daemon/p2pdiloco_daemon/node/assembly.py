@@ -1,4 +1,4 @@
-"""Assembles store, core and shell, for a member and for the bootstrap peer."""
+"""Assembles the storage, the core and the shell. Members and the bootstrap peer both use this."""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
@@ -53,6 +53,7 @@ from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.system.machine_tag import machine_tag
 
 GOODBYE_S = 2.0
+"""How long a leaving node waits for its goodbye messages to be sent."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +97,10 @@ class OpenNode:
         return app
 
     def _may_probe(self, peer: str) -> bool:
-        """A dedicated relay sends no heartbeats, but our addresses name it."""
+        """Returns whether a peer may send uplink probes here, as members and our relays may.
+
+        A dedicated relay sends no heartbeats, so it is recognized by this node's addresses.
+        """
         is_member = peer in self.shell.node.state.membership.members
         return is_member or peer in relays_in(self._peer.network.addresses())
 
@@ -149,7 +153,10 @@ def open_storage(
 async def open_node(
     peer: PeerContext, signed: SignedSpec, storage: NodeStorage, wants_credit: bool = False
 ) -> AsyncIterator[OpenNode]:
-    """Restores the core from `storage`. The caller starts it, and leaves before the block ends."""
+    """Restores the core from `storage`, and yields it in its shell.
+
+    The caller must start the node, and make it leave before the block ends.
+    """
     spec, status = signed.spec, peer.status
     status.spec, status.sentence = spec, "Reading what is on disk."
     restore = partial(
@@ -177,6 +184,7 @@ async def open_node(
 
 
 def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
+    """Returns the handlers that match the core's strategy."""
     shares_data = spec.directions_agree
     match shell.node.strategy:
         case GossipStrategy():

@@ -1,4 +1,7 @@
-"""A member's page and network, and the search for its run's spec."""
+"""Builds the parts of a member that need no run spec, and then finds the spec.
+
+These parts are the node's key, its status page and its network.
+"""
 
 import asyncio
 import logging
@@ -51,9 +54,10 @@ class NodeContext(PeerContext):
     served: ServedLog
     completions: Completions
     scripts: ScriptListener | None
-    """None if this node starts a learner of its own."""
+    """Accepts a user's script. It is None if this node starts a learner of its own."""
     lender: Lender | None
-    """None if it does not."""
+    """Lets the bootstrap peer on this machine evaluate in this node's learner. It is None if a
+    script attaches."""
     stop: asyncio.Event
     """Set when the node is to save and say goodbye, for whatever reason."""
 
@@ -62,10 +66,12 @@ class NodeContext(PeerContext):
 async def node_context(
     options: NodeOptions, inherited: InheritedFds, control: Controller, signalled: asyncio.Event
 ) -> AsyncIterator[NodeContext]:
+    """Starts the status page and the network, and keeps them running during the block."""
     async with AsyncExitStack() as stack:
         stop = await stack.enter_async_context(_stopping(control, signalled))
         node_dir = open_directory(options.directory, None)
-        # Early, so that a bootstrap peer's evaluation frees its memory before this node measures.
+        # This comes early, so that an evaluation by the bootstrap peer frees its memory before this
+        # node measures how much is free.
         opening = nullcontext() if options.attaches else lending(node_dir.directory)
         lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
@@ -148,6 +154,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
 
 
 def first_peers(node_dir: NodeDirectory) -> list[str]:
+    """Returns the ids of the run's bootstrap peers, without duplicates."""
     return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
 
 
@@ -155,7 +162,8 @@ def first_peers(node_dir: NodeDirectory) -> list[str]:
 async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncIterator[asyncio.Event]:
     """Yields an event that is set on a signal, or when the controller stops the node.
 
-    It is not `signalled`, so that a first Ctrl-C during a pause's goodbye is not a second.
+    The event is separate from `signalled`. Otherwise a first Ctrl-C, pressed while the node says
+    goodbye for a pause, would count as the second and stop the node at once.
     """
     stop = asyncio.Event()
 
@@ -175,7 +183,10 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
 def _host_options(
     options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None, traffic: Traffic
 ) -> HostOptions:
-    """Returns the host's options. Port 0 reuses the last port, where peers look for this node."""
+    """Returns the options of the libp2p host.
+
+    If the user chose no port, the last one is reused, because peers look for this node there.
+    """
     host, port = options.listen
     if port == 0:
         port = node_dir.listen_port(host)

@@ -1,6 +1,7 @@
-"""Pauses the learner of a member that is cut off, while its network keeps running.
+"""Pauses the learner of a member that has lost all other members, and resumes it when they return.
 
-DIR/partners.json keeps the partners of `limits.isolation` over a restart.
+The network keeps running meanwhile. `limits.isolation` decides when to pause, from the node's
+*partners*: the learners that it has trained with. DIR/partners.json keeps them across a restart.
 """
 
 import asyncio
@@ -21,7 +22,8 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 POLL_S = 1.0
 PARTNERS_SAVED = 16
-"""Any one of them makes a restarted node wait. All of a large swarm would change too often."""
+"""The most partners that are saved. One is enough to make a restarted node wait, and the full list
+of a large swarm would change too often."""
 
 _SAVED = "partners"
 
@@ -31,6 +33,7 @@ logger = logging.getLogger(__name__)
 async def pause_while_cut_off(
     context: NodeContext, shell: NodeShell, learner: Learner, report: LearnerReport
 ) -> None:
+    """Checks once a second whether the node is cut off, and pauses or resumes its learner."""
     saved = await shell.storage.disk.run(_load_partners, shell.storage)
     isolation = context.status.isolation = Isolation(saved)
     context.control.on_resume = isolation.train_alone
@@ -41,7 +44,8 @@ async def pause_while_cut_off(
             context.status.has_network = await asyncio.to_thread(_has_network)
         _look(isolation, context, shell)
         partners = sorted(isolation.partners)[:PARTNERS_SAVED]
-        if partners != saved or shell.storage.disk.error:  # which may have refused the last
+        # A failing disk may have refused the last save, so it is repeated.
+        if partners != saved or shell.storage.disk.error:
             shell.storage.save_json(_SAVED, {"peers": partners})
             saved = partners
         before, phase = phase, isolation.phase
@@ -60,9 +64,10 @@ async def pause_while_cut_off(
 
 
 def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -> bool:
-    """Whether the run may continue without this machine, whose other nodes are no company.
+    """Returns whether the run may be continuing without this machine.
 
-    A single machine that has lost the owner's pauses, so the owner's trains on in its place.
+    Other nodes on the same machine do not count as company. If the owner's machine and a single
+    other one lose each other, only the other one pauses, and the owner's keeps training.
     """
     state = node.state
     heard = [beat for _, beat in state.membership.recent_heartbeats(state.now)]
@@ -76,7 +81,10 @@ def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -
 
 
 def _warn_owner(node: Node, isolation: Isolation) -> None:
-    """`train` shows only the warnings of its node."""
+    """Warns that the owner's machine is cut off.
+
+    It is a warning because `train` shows only the warnings of its node.
+    """
     partners, stops_in_s = node.ending.partners, isolation.stops_in_s
     logger.warning(
         "%s cannot be reached, and may have continued without this machine. %s until one answers; "
@@ -87,6 +95,8 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
 
 
 def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
+    """Tells `isolation` whether the swarm is in reach, and which members are present or have
+    left."""
     state, network = shell.node.state, context.network
     members = state.membership
     has_first_peer = not (network.problem or network.isolation_reason())
@@ -101,7 +111,10 @@ def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
 
 
 def _has_network() -> bool:
-    """Whether an interface leads off this machine; True if unknown. This blocks."""
+    """Returns whether any interface leads off this machine, or True if that is unknown.
+
+    This blocks.
+    """
     with suppress(OSError):
         return bool(local_interfaces())
     return True

@@ -1,4 +1,4 @@
-"""A finished node without a learner. It serves the final model until the bootstrap peer has it."""
+"""Runs a finished node without a learner, to serve its model until the bootstrap peer has it."""
 
 import asyncio
 import logging
@@ -33,7 +33,11 @@ logger = logging.getLogger(__name__)
 async def run_delivery(
     options: NodeOptions, inherited: InheritedFds, control: Controller, until: float | None = None
 ) -> bool:
-    """Returns whether the node is to start anew: after a pause, or because the run resumes."""
+    """Serves the model until it is delivered, the lease ends, or the node is stopped.
+
+    `until` is the lease's deadline in Unix seconds; see `delivery_lease.py`. Returns whether the
+    node should restart, because it is pausing or because the run has resumed.
+    """
     with stop_signals(options.supervisor_fd) as signalled:
         async with (
             control.watching(),
@@ -47,6 +51,7 @@ async def run_delivery(
 
 
 async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | None) -> None:
+    """Runs the core until the delivery is over, and then stops the node."""
     signed = await find_spec(context)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
@@ -78,6 +83,7 @@ async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | No
 async def _on_the_network(
     context: NodeContext, signed: SignedSpec, node: OpenNode, host: Host
 ) -> None:
+    """Serves the peer API and looks for members, for as long as this host lives."""
     shell = node.shell
     async with host.serving(
         node.application(NodeContent(signed.pack(), shell.node, shell.storage))

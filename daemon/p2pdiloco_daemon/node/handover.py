@@ -1,7 +1,8 @@
-"""Hands lock, page and limits to a new process image, for a pause or the end of the run.
+"""Hands the directory's lock, the page's socket and the limits over to a new process image.
 
-Only a new process image gives back all that torch, CUDA and the allocator have taken. It keeps the
-process id, so terminals, service managers and containers see one node throughout.
+A node does this to pause, and at the end of the run. Only a new process image gives back all the
+memory that torch, CUDA and the allocator have taken. An exec keeps the process id, so terminals,
+service managers and containers see one node throughout.
 """
 
 import os
@@ -26,18 +27,22 @@ from p2pdiloco_daemon.system.signals import hold_stop_signals
 HANDOVER_FLAG = "--handover-fd"
 
 _Handover = tuple[int, int, ControlState]
-"""The descriptors of lock and page, and the controller's state: some 3 kB, which fit a pipe."""
+"""The descriptors of the lock and of the page's socket, and the controller's state. As JSON that is
+about 3 kB, which fits into a pipe's buffer."""
 
 
 @dataclass(frozen=True, slots=True)
 class InheritedFds:
+    """The open files that a node keeps from one process image to the next."""
+
     lock: BinaryIO
-    """Of the node's directory."""
+    """The lock of the node's directory."""
     page: socket.socket
-    """Listening. Requests that come during an exec wait in its queue."""
+    """The status page's listening socket. Requests that come during an exec wait in its queue."""
 
     def __post_init__(self) -> None:
-        os.register_at_fork(after_in_child=self.close)  # or a dying child would hold both
+        # A forked child must close both, or it would hold them while it dies.
+        os.register_at_fork(after_in_child=self.close)
 
     @property
     def fds(self) -> tuple[int, int]:
@@ -75,8 +80,10 @@ def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[st
 
 
 def detach(inherited: InheritedFds, state: ControlState, options: Sequence[str]) -> int:
-    """Hands over to a process that outlives this one and its terminal, and holds none of its pipes.
-    Returns its id. Raises OSError."""
+    """Hands over to a background process, and returns the id of that process. Raises OSError.
+
+    The new process outlives this one and its terminal, and holds none of its pipes.
+    """
     reading = _pipe_with(inherited, state)
     try:
         process = subprocess.Popen(
@@ -89,14 +96,15 @@ def detach(inherited: InheritedFds, state: ControlState, options: Sequence[str])
         )
     finally:
         os.close(reading)
-    process.returncode = 0  # or Python would warn that nobody waits for it
-    with suppress(OSError):  # a full disk
+    process.returncode = 0  # Otherwise Python would warn that nobody waits for the process.
+    with suppress(OSError):  # The disk may be full.
         inherited.lock.truncate(0)
         inherited.lock.write(b"%d\n" % process.pid)
     return process.pid
 
 
 def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
+    """Reads what `hand_over` or `detach` has left in the pipe `fd`."""
     with open(fd, "rb") as pipe:
         lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())
     for each in (lock_fd, page_fd):
@@ -107,6 +115,7 @@ def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
 
 
 def _pipe_with(inherited: InheritedFds, state: ControlState) -> int:
+    """Writes the handover into a new pipe, and returns the pipe's read end."""
     reading, writing = os.pipe()
     with open(writing, "wb") as pipe:
         pipe.write(TypeAdapter(_Handover).dump_json((*inherited.fds, state)))

@@ -1,4 +1,7 @@
-"""Gives a copied node a key of its own. The node keeps its model, files, name and limits."""
+"""Implements `join --new-key`, which gives a copied node a key of its own.
+
+The node keeps its model, files, name and limits.
+"""
 
 import shlex
 import time
@@ -14,11 +17,12 @@ from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 
 _FILES_OF_A_KEY = (NODE_FILE, "inner.safetensors", IDENTITY_FILE)
-"""The ledger and the learner's place in the data belong to the machine that keeps the old key."""
+"""The files that are removed with the key. The ledger and the learner's place in the data belong to
+the machine that keeps the old key."""
 
 
 def new_key_advice(directory: Path) -> str:
-    """Returns what to do about a node that has stopped for its twin. This blocks."""
+    """Returns the advice for a node that has stopped because a copy uses its key. This blocks."""
     if is_owners(directory):
         return "Run `train` on one machine only, and `p2pdiloco join INVITE` on the other"
     options = f"--new-key --dir {shlex.quote(str(directory.absolute()))}"
@@ -28,7 +32,7 @@ def new_key_advice(directory: Path) -> str:
 
 
 def discard_key(directory: Path, invite_text: str | None, orders: OrderLog) -> None:
-    """Removes the key of a locked directory, so that its start makes a new one. This blocks.
+    """Removes the key from a locked directory, so that the next start makes a new one. This blocks.
 
     Raises UserError, and removes nothing, if the run would not admit a new key.
     """

@@ -1,4 +1,4 @@
-"""Reports a running core and its children, for the status."""
+"""Reads a running core, its storage and its learner, and turns them into sections of the status."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -31,11 +31,13 @@ from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.workload.report import WorkloadReport
 
 DIGEST_SHOWN = 12
+"""The number of characters that are shown of a digest."""
 INVITE_SHOWN = 8
 OVER_BUDGET = "memory is short, so every merge is written"
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
-"""Further behind, a node is catching up, which says nothing about the speed of the run."""
+"""A node that is more versions behind than this is catching up. Its merges then say nothing about
+the speed of the run."""
 
 
 class OwnerView(Protocol):
@@ -50,33 +52,38 @@ class OwnerView(Protocol):
 
 @dataclass
 class Reporter:
-    """The node sets the optional fields for the parts that it has."""
+    """Adds the facts and the sections of a running core to what `StatusBuilder` builds.
+
+    The node sets the optional fields for the parts that it has.
+    """
 
     spec: RunSpec
     shell: NodeShell
     lag: LagMonitor
     now: Callable[[], float]
-    """Monotonic seconds."""
+    """Returns monotonic seconds."""
     export_command: str
     learner: LearnerReport | None = None
     """None on the bootstrap peer, and on a node that only serves the final model."""
     owner_view: OwnerView | None = None
-    """Only on the bootstrap peer."""
+    """None except on the bootstrap peer."""
     workload: WorkloadReport = field(default_factory=WorkloadReport)
     save_period_s: float | None = None
     processed_per_target: float | None = None
-    """The data's tokens for each token that the run counts, where this peer knows that."""
+    """The number of processed tokens, prompts included, for each token that the run counts. It is
+    None if this peer cannot know that."""
     stopping: bool = False
 
     def __post_init__(self) -> None:
         self.node, self.storage = self.shell.node, self.shell.storage
         self._rate = MergeRate()
         self._versions = MergeRate()
-        """Counts merges in place of tokens."""
+        """Measures merges per second, by counting versions in place of tokens."""
         self._gain = GainWarning()
         self.writes = DayOfWrites()
         self._names: dict[str, str] = {}
-        """The members' names by short id. It is replaced whole, since other threads log too."""
+        """The members' names by short id. Other threads read it when they log, so it is replaced
+        and never changed in place."""
 
     @property
     def steps_taken(self) -> int:
@@ -97,7 +104,8 @@ class Reporter:
         return with_names(text, self._names)
 
     def _name_of(self, member: Member) -> str:
-        """A member without a name goes by that of its invite, if this peer knows that."""
+        """Returns a member's own name, or else its invite's name if that is known, or else its
+        id."""
         name = self._own_name_of(member) or short_id(member.peer)
         if name != short_id(member.peer) or self.owner_view is None:
             return name
@@ -105,10 +113,11 @@ class Reporter:
         return invite if invite and invite != DEFAULT_INVITE else name
 
     def _own_name_of(self, member: Member) -> str:
-        """Returns what a member calls itself, or did before our restart. It is empty if unknown."""
+        """Returns the name that a member gives itself, or gave before our restart, or else ""."""
         return member.name if member.heartbeat else self.storage.member_names.get(member.peer, "")
 
     def measure(self) -> None:
+        """Refreshes the members' names, and takes one sample of the merge rate and the gain."""
         members = self.node.state.membership.members.values()
         names = {short_id(peer): name for peer, name in self.storage.member_names.items()}
         names |= {short_id(member.peer): self._name_of(member) for member in members}
@@ -129,6 +138,10 @@ class Reporter:
         self._gain.add(now, estimate)
 
     def add_sections(self, status: view.Status, started: float) -> view.Status:
+        """Returns `status` with the sections of the core, the workload and the learner filled in.
+
+        `started` is the monotonic time at which the node started.
+        """
         status, state, learner = self._with_core(status, started), self.node.state, self.learner
         if self.owner_view:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
@@ -137,7 +150,7 @@ class Reporter:
         status = self.workload.add_sections(status, self.now())
         if state.config.is_observer and learner is None:
             return status
-        if learner is None:  # as on a node that only serves the final model
+        if learner is None:  # This node only serves the final model.
             return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
         return replace(
             status,
@@ -152,6 +165,8 @@ class Reporter:
         )
 
     def _with_core(self, status: view.Status, started: float) -> view.Status:
+        """Returns `status` with the sections that every running core has, also without a
+        learner."""
         state, unit = self.node.state, status.run.unit
         is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
         first_merge_at = self.shell.first_merge_at
@@ -208,6 +223,7 @@ class Reporter:
     # ---------------------------------------------------------------- facts for the diagnosis
 
     def add_facts(self, facts: Facts) -> Facts:
+        """Returns `facts` with what the core, the workload and the learner have observed."""
         state, learner = self.node.state, self.learner
         members = state.membership.members.values()
         others = [m for m in members if not m.left and not self._observes(m)]
@@ -218,7 +234,8 @@ class Reporter:
         facts = replace(
             facts,
             is_stopping=self.stopping,
-            # also while leaving: a page keeps what it heard last
+            # A finished node stays finished while it leaves, because an open page keeps showing the
+            # last status that it got.
             condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
             is_settled=self.node.is_settled and not state.is_ending,
             ending=self.node.ending.explanation if state.is_ending else "",
@@ -266,9 +283,12 @@ class Reporter:
         )
 
     def _trains_beside(self) -> bool:
+        """Returns whether this is the bootstrap peer of `train`, and that command's node is
+        training."""
         return bool(self.owner_view and self.owner_view.own.news.is_training)
 
     def _following(self) -> str:
+        """Returns the sentence on the activity of a peer that has no learner."""
         state = self.node.state
         alive = state.membership.alive(state.now)
         num_ready = sum(m.ready and m.peer not in state.faulty for m in alive)
@@ -284,16 +304,19 @@ class Reporter:
         return f"{words}."
 
     def _training(self, learner: LearnerReport, num_others: int) -> str:
+        """Returns the sentence on the activity of a node that trains with `num_others` others."""
         activity = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
         return self.node.strategy.describe(plural(num_others, "other node"), activity)
 
     def _stands_still(self, learner: LearnerReport) -> bool:
+        """Returns whether the learner should be taking steps, but has taken none for too long."""
         state = self.node.state
         return not state.cannot_help and learner.stands_still(self.now(), state.step_s)
 
     # ---------------------------------------------------------------- sections
 
     def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
+        """Builds the bootstrap peer's overview of the whole run. Flagged members add no speed."""
         accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
         counted = [m for m in members if m.alive and m.peer not in self.node.state.faulty]
         tokens_per_s = sum(m.tokens_per_s or 0.0 for m in counted)
@@ -309,12 +332,17 @@ class Reporter:
         )
 
     def _invite_name_of(self, peer: PeerId) -> str | None:
+        """Returns the name of the invite that admitted a peer, or else the start of the invite's
+        id."""
         name = self.owner_view.invite_name_of(peer) if self.owner_view else None
         credential = self.node.state.credential_of(peer)
         return name or (credential.invite[:INVITE_SHOWN] if credential else None)
 
     def _label(self, peer: PeerId) -> str:
-        """Returns a member's id and names. The id comes first, since a name can be copied."""
+        """Returns a member's id, name and invite.
+
+        The id comes first, because a name can be copied.
+        """
         member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
         name = (member and self._own_name_of(member)) or short_id(peer)
         names = [] if name == short_id(peer) else [repr(name)]
@@ -345,7 +373,10 @@ class Reporter:
         return targets_per_s * self.processed_per_target
 
     def _at_risk_s(self) -> float | None:
-        """Returns the save period, and while saves fail also the time since one succeeded."""
+        """Returns the seconds of training that a crash can lose.
+
+        That is the save period, plus the time since the last successful save if saves are failing.
+        """
         disk = self.storage.disk
         if disk.error and (failing_s := self._seconds_since(disk.saved_at)):
             return (self.save_period_s or 0.0) + failing_s
@@ -398,6 +429,8 @@ class Reporter:
 
     @staticmethod
     def _bound(pacer: Pacer, syncing: bool) -> view.Bound | None:
+        """Returns the latency bound with or without a sync in flight, or None if nothing is
+        served."""
         if (served := pacer.served) is None:
             return None
         return view.Bound(
@@ -409,7 +442,7 @@ class Reporter:
     def _fragment(self, register: FragmentProgress) -> view.Fragment:
         held = self.storage.replica.state(register.index)
         if held and held.version != register.version:
-            held = None  # it has just been replaced, which the core learns in a moment
+            held = None  # The state has just been replaced, which the core learns in a moment.
         head = register.chain.head if register.chain else None
         return view.Fragment(
             index=register.index,
@@ -426,6 +459,7 @@ class Reporter:
         )
 
     def _members(self) -> list[view.Member]:
+        """Lists the members that train. This node comes first, if it has a learner."""
         state = self.node.state
         synchronizers = {
             self.node.strategy.synchronizer_of(register)[0] for register in state.registers
@@ -451,7 +485,10 @@ class Reporter:
         return [replace(m, processed_tokens_per_s=self._processed(m.tokens_per_s)) for m in members]
 
     def _observes(self, member: Member) -> bool:
-        """Returns whether the member is an observer, as a bootstrap peer is until it has spoken."""
+        """Returns whether the member is an observer.
+
+        Before its first heartbeat, a bootstrap peer is assumed to be one.
+        """
         if member.heartbeat:
             return member.heartbeat.is_observer
         return member.peer in self.node.state.config.genesis_donors

@@ -1,4 +1,4 @@
-"""Status sections about the whole run: its end, orders, defences and gain."""
+"""Builds the status sections about the whole run: its progress, access, orders and defences."""
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +21,7 @@ from p2pdiloco_daemon.status.merge_rate import MergeRate
 ORDERS_SHOWN = 20
 
 Label = Callable[[PeerId], str]
-"""Identifies a member to people."""
+"""Returns the text by which people recognize a member."""
 
 
 def completion(
@@ -32,6 +32,7 @@ def completion(
     unit: str = "token",
     is_saved: bool = True,
 ) -> whole_run.Completion:
+    """Returns how far the run is and how much time is left, or says why that is unknown."""
     merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
     is_finished = node.ending.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
@@ -70,6 +71,7 @@ def completion(
 def access(
     spec: RunSpec, addresses: Sequence[str], refusals: Mapping[str, int]
 ) -> whole_run.Access:
+    """Returns who may use the run, how to reach this node, and which requests were refused."""
     words = "This run is open to anybody who knows an address: its model and data need no invite."
     if spec.security.members_only:
         words = "Members only: peers serve nobody without an invite."
@@ -82,6 +84,7 @@ def access(
 
 
 def orders(state: CoreState, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
+    """Returns the owner's last orders, newest first, or None if the run takes no orders."""
     if state.orders is None:
         return None
     return [
@@ -95,6 +98,7 @@ def orders(state: CoreState, label: Label, unit: str = "token") -> list[whole_ru
 def learning_rates(
     state: CoreState, spec: RunSpec, is_script: bool = False
 ) -> whole_run.LearningRates:
+    """Returns the learning rates in force, and their source. A script sets its own inner rates."""
     amended = state.learner.amendment
     newest = state.orders.amendment if state.orders else Amendment()
     source = "the owner's amendment" if _rates_in(amended) else "the run spec"
@@ -110,6 +114,7 @@ def learning_rates(
 
 
 def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
+    """Returns the flagged members and the outcomes of audits, or None unless the run is robust."""
     if not state.config.is_robust:
         return None
     named = sorted(state.faulty, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
@@ -129,10 +134,10 @@ def estimate_gain(
     merges_per_s: float | None,
     has_forecast: bool = False,
 ) -> GainEstimate | None:
-    """Estimates whether the swarm beats its fastest member; None with fewer than two members.
+    """Estimates whether the swarm beats its fastest member.
 
     The two rates are those of recent merges. Until they are known, the members' speeds and the
-    planned period stand in.
+    planned period stand in. Returns None if fewer than two members have a speed, or at the end.
     """
     state = node.state
     members = [(h.tokens_per_s, h.uplink_mb_s) for _, h in state.membership.ready(state.now)]
@@ -179,6 +184,7 @@ def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_
 
 
 def _describe(body: OrderBody, label: Label, unit: str) -> str:
+    """Returns what an order says, in words for the status page."""
     match body:
         case Revocation(members, invites, kept):
             parts = [f"member {label(peer)}" for peer in members]
@@ -202,6 +208,7 @@ def _describe(body: OrderBody, label: Label, unit: str) -> str:
 
 
 def _rates_in(amendment: Amendment) -> list[str]:
+    """Lists the learning rates that an amendment sets, such as "outer 0.7"."""
     rates = {
         "inner": amendment.inner_learning_rate,
         "Muon": amendment.muon_learning_rate,

@@ -1,4 +1,8 @@
-"""Standby: serves the page and waits out a pause, then imports torch."""
+"""The standby, through which every start of a node passes.
+
+It serves the status page without torch, and waits for as long as the node is paused. It then
+imports torch, while the page keeps answering.
+"""
 
 import logging
 import os
@@ -28,12 +32,14 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
 
 APP = "p2pdiloco_daemon.node.app"
-"""The module that brings torch and hivemind."""
+"""The module whose import loads torch and hivemind."""
 
 logger = logging.getLogger(__name__)
 
 
 class Next(Enum):
+    """What follows the standby: running the node, a new process image, or the exit."""
+
     RUN = auto()
     EXEC = auto()
     EXIT = auto()
@@ -41,6 +47,8 @@ class Next(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standby:
+    """A node that has its directory and its page, but has not started to work."""
+
     inherited: InheritedFds
     control: Controller
     node_dir: NodeDirectory
@@ -48,13 +56,17 @@ class Standby:
     attaches: bool
     supervisor_fd: int | None
     serve_until: float | None = None
+    """The deadline in Unix seconds, if the node only serves a final model under a lease."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
 
     def wait(self) -> Next:
-        """Returns RUN once this thread has imported `APP`. No other thread has then run torch, so
-        the process can fork."""
-        if APP in sys.modules:  # forked from a process that has imported it
+        """Waits until the node may run, must be replaced or should exit, and returns which.
+
+        Before it returns RUN, this thread has imported `APP`. No other thread has then run torch,
+        so the process can fork safely.
+        """
+        if APP in sys.modules:  # This process was forked from one that had imported torch.
             if self.control.status.pause:
                 return Next.EXEC
             self._begin()
@@ -75,9 +87,12 @@ class Standby:
             return control.shown(status, self.is_unconfirmed)
 
         async def refuse(_request: web.Request) -> web.Response:
+            """Answers a request for a completion with status 503, and says what the node is
+            doing."""
             return web.json_response(api_error(503, read().sentence), status=503)
 
         async def expire() -> None:
+            """Stops the node when its lease ends, as a signal would."""
             await lease_ended(self.node_dir.directory, self.serve_until)
             signalled.set()
 
@@ -85,7 +100,8 @@ class Standby:
             return signalled.is_set() or control.has_left
 
         def exit_if_importing() -> None:
-            """Exits at once, because an import cannot be interrupted and may take minutes."""
+            """Exits at once if the node ends during the import, which cannot be interrupted and may
+            take minutes."""
             if is_ending() and importing.is_under_way:
                 close_log_file()
                 finish_output()
@@ -94,7 +110,7 @@ class Standby:
         with stop_signals(self.supervisor_fd) as signalled:
             page = build_app(
                 read,
-                take_served=lambda _report: None,  # there is no merge to time by it
+                take_served=lambda _report: None,  # A standby has no merges to pace.
                 complete=refuse,
                 act=control.act,
                 goes_on=lambda: not is_ending(),
@@ -118,13 +134,14 @@ class Standby:
         return None
 
     async def _listen_for_scripts(self, stack: AsyncExitStack, scripts: ScriptListener) -> None:
-        """A full disk may refuse the socket. A paused node does without it until it starts."""
+        """Opens the socket for scripts. If a full disk refuses it, the standby does without."""
         try:
             await stack.enter_async_context(listening_for_scripts(self.node_dir.directory, scripts))
         except (UserError, OSError) as error:
             logger.warning("no script can attach until the node has started: %s", error)
 
     async def _import_after_pause(self, importing: MainThreadImport) -> None:
+        """Waits until no pause holds, and then imports torch. Each reason for a pause is logged."""
         control = self.control
         while pause := control.status.pause:
             level = logging.WARNING if pause.cause in OBSTACLES else logging.INFO
@@ -136,6 +153,7 @@ class Standby:
         await importing.perform()
 
     def _begin(self) -> None:
+        """Tells the controller that the node starts, and sets the number of threads."""
         self.control.begin()
         # torch reads these once, on import, and children are forked after that.
         os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")

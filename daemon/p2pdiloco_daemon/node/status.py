@@ -32,7 +32,6 @@ from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
-"""Written by `NodeShell.save`."""
 _UNREADABLE = (
     OSError,
     RecursionError,
@@ -43,9 +42,9 @@ _UNREADABLE = (
     OverflowError,
 )
 _IDLE = (Cause.FINISHED, Cause.SETTLED, Cause.NO_SCRIPT, Cause.NEEDS_CONSENT, Cause.LEARNER_DEAD)
-"""The causes in which a node has no use for the machine until a person acts."""
+"""The causes for which a node has no work, and needs no awake machine, until a person acts."""
 _APP_VERSION = version("p2pdiloco")
-"""Read once, since that parses a file."""
+"""The installed version. It is read only once, because that parses a file."""
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +83,11 @@ class CoreReport(Protocol):
 
 @dataclass
 class StatusBuilder:
-    """The node sets the optional fields as their parts come to exist."""
+    """Builds the status from whichever parts of the node exist so far.
+
+    The node sets the optional fields as it creates those parts, and calls `attach` once it has a
+    core.
+    """
 
     node_dir: NodeDirectory
     peer_id: str
@@ -92,11 +95,11 @@ class StatusBuilder:
     is_observer: bool = False
     spec: RunSpec | None = None
     ledger: Ledger = field(default_factory=lambda: Ledger(0))
-    """The saved ledger, which is shown until `attach`."""
+    """The ledger that was saved on disk, which is shown until `attach` is called."""
     now: Callable[[], float] = time.monotonic
     page_url: str | None = None
     sentence: str = "Starting."
-    """Shown until `attach`."""
+    """What the starting node is doing, which is shown until `attach` is called."""
     no_spec: str | None = None
     """Why no peer has given the run's spec."""
     traffic: Traffic = field(default_factory=Traffic)
@@ -113,16 +116,20 @@ class StatusBuilder:
 
     @classmethod
     def of_member(cls, node_dir: NodeDirectory, peer_id: str, name: str | None) -> Self:
-        """Starts with the spec and the ledger that the directory holds. This blocks."""
+        """Returns a builder with the spec and the ledger that the directory holds. This blocks."""
         signed, ledger = node_dir.spec(), _saved_ledger(node_dir.directory / NODE_FILE)
         return cls(node_dir, peer_id, name, spec=signed.spec if signed else None, ledger=ledger)
 
     def attach(self, core: CoreReport) -> None:
-        """Shows a core and its ledger from now on. The ledger's counters start at zero."""
+        """Shows this core from now on.
+
+        The metrics count the ledger's totals from their present values.
+        """
         self._core = core
         self._counters = Counters(ledger_totals(self._tokens()))
 
     def build(self) -> view.Status:
+        """Returns the current status, and advances the Prometheus counters to it."""
         status = self._base()
         if self._core:
             status = self._core.add_sections(status, self._started)
@@ -137,10 +144,11 @@ class StatusBuilder:
         return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
 
     def has_work(self) -> bool:
-        """Whether the node trains, prepares to, or looks for the others in order to resume."""
+        """Returns whether the node trains, prepares to train, or looks for the others to resume."""
         return not any(each.cause in _IDLE for each in diagnose(self._facts()).findings)
 
     def _base(self) -> view.Status:
+        """Returns the sections that need no core."""
         spec, network, facts = self.spec, self.network, self._facts()
         diagnosis, access = diagnose(facts), None
         run = view.Run(id=self.node_dir.run_id, name="")
@@ -181,6 +189,7 @@ class StatusBuilder:
         )
 
     def _facts(self) -> Facts:
+        """Collects the observations from which `diagnose` derives the node's state."""
         network, provision = self.network, self.provision
         facts = Facts(
             directory=str(self.node_dir.directory.absolute()),
@@ -203,7 +212,8 @@ class StatusBuilder:
         )
         facts = self._core.add_facts(facts) if self._core else facts
         if facts.stops_in_s is not None and facts.condition is Condition.TRAINING:
-            return replace(facts, condition=Condition.ISOLATED)  # with nodes of its own machine
+            # The node trains only with nodes of its own machine.
+            return replace(facts, condition=Condition.ISOLATED)
         return facts
 
     def _tokens(self) -> view.TokenLedger:
@@ -213,7 +223,10 @@ class StatusBuilder:
 
 
 def _saved_ledger(path: Path) -> Ledger:
-    """Returns an empty ledger if the file is missing, and warns as well if it is damaged."""
+    """Reads the ledger that `NodeShell.save` has written.
+
+    Returns an empty ledger if the file is missing or damaged, and warns in the second case.
+    """
     try:
         return Ledger.load(json.loads(path.read_bytes())["core"]["ledger"])
     except FileNotFoundError:
@@ -236,6 +249,7 @@ def _network(network: NetworkReport) -> view.Network:
 
 
 def _paths(paths: Mapping[str, PeerPath]) -> list[view.Path]:
+    """Lists the paths to peers. The peers that cannot be reached come last."""
     peers = sorted(paths, key=lambda peer: (paths[peer].kind is PathKind.NONE, peer))
     return [
         view.Path(peer=peer, kind=paths[peer].kind.value, words=paths[peer].words)
