@@ -1,5 +1,6 @@
-"""The node's status as page, JSON and metrics.
+"""The node's status, served as a page, as JSON and as Prometheus metrics.
 
-`view.py` is the schema. `diagnosis.py` derives the node's state and sentence from `facts.py`, by
-the rules in `rules/`. `app.py` serves them on loopback, formatted by `figures.py` and `metrics.py`.
+Begin with `view.py`, the schema. `diagnosis.py` derives the node's state and sentence from the
+observations in `facts.py`, by the rules in `rules/`. `app.py` serves the status on loopback,
+formatted by `figures.py` and `metrics.py`.
 """

@@ -1,4 +1,4 @@
-"""The paths of OpenAI's API, and its form of errors."""
+"""The routes and the error format of the OpenAI-compatible API, which shares the page's port."""
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -18,6 +18,7 @@ NO_WORKER = (
 
 
 def add_api(router: web.UrlDispatcher, handler: Handler) -> None:
+    """Routes all paths of the API to `handler`."""
     router.add_post(COMPLETIONS_PATH, handler)
     router.add_post(CHAT_PATH, handler)
     router.add_get(MODELS_PATH, handler)
@@ -25,11 +26,12 @@ def add_api(router: web.UrlDispatcher, handler: Handler) -> None:
 
 
 def api_error(status: int, message: str, parameter: str | None = None) -> JsonObject:
+    """Returns the body of an error in OpenAI's format."""
     kind = {429: "rate_limit_error", 503: "overloaded_error"}.get(status, "invalid_request_error")
     return {"error": {"message": message, "type": kind, "param": parameter, "code": status}}
 
 
 def api_error_response(status: int, message: str, parameter: str | None = None) -> web.Response:
-    """Returns the error as a response, which says when to ask again if that can help."""
+    """Returns an error response, with a Retry-After header if asking again can help."""
     headers = {"Retry-After": str(RETRY_AFTER_S)} if status in (429, 503) else None
     return web.json_response(api_error(status, message, parameter), status=status, headers=headers)

@@ -1,10 +1,10 @@
-"""The status page's HTTP application, and serving it on loopback.
+"""The status page's HTTP application, which is served on loopback only.
 
-Only the person at this machine is meant to read it, so it is guarded against the two ways in which
-a web page from elsewhere reaches a loopback port: every request must name a loopback host (DNS
-rebinding), and a POST needs a header or content type that a foreign page cannot send unasked, and
-must not name another site as its origin (cross-site requests). The page itself loads nothing from
-elsewhere and writes only text into its document.
+Only the person at this machine is meant to use it, but a foreign web page in their browser can
+reach a loopback port in two ways. Against DNS rebinding, every request must name a loopback host.
+Against cross-site requests, a POST needs a header or content type that a foreign page cannot send
+without asking first, and must not name another site as its origin. The page itself loads nothing
+from elsewhere, and writes only text into its document.
 """
 
 import asyncio
@@ -30,9 +30,10 @@ from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 ReadStatus = Callable[[], Status]
-"""Cheap and synchronous: called about once a second and for every request."""
+"""Returns the current status. It must be cheap, because it is called on the event loop about once a
+second and for every request."""
 Settle = Callable[[], Awaitable[None]]
-"""Asks the node to settle; returns as soon as the node has taken the request."""
+"""Asks the node to stop training and settle. It returns as soon as the node has the request."""
 TakeServed = Callable[[bytes], None]
 """Accepts the latency report of a local server; raises UserError if it is invalid."""
 Act = Callable[[str, Mapping[str, object]], Awaitable[Control]]
@@ -42,12 +43,13 @@ LOOPBACK = "127.0.0.1"
 LOOPBACK_NAMES = frozenset({"127.0.0.1", "localhost", "[::1]"})
 
 BODY_BYTES_MAX = 1_000_000
-"""A context of 128,000 tokens, as text or as token ids."""
+"""The largest request body. It holds a context of 128,000 tokens, as text or as token ids."""
 EVENT_INTERVAL_S = 1.0
 EVENT_CLIENTS_MAX = 16
-"""A person has a few tabs; each open stream costs one JSON document a second."""
+"""The most open event streams. A person has a few tabs, and each stream costs one JSON document a
+second."""
 EVENT_WRITE_TIMEOUT_S = 10.0
-"""A client that takes no byte for this long has gone, and must not keep its place."""
+"""A client that reads nothing for this long counts as gone, and its stream is closed."""
 SHUTDOWN_TIMEOUT_S = 2.0
 
 ACTIONS = ("pause", "resume", "leave", "limits")
@@ -83,9 +85,10 @@ def build_app(
     goes_on: Callable[[], bool] = lambda: False,
     event_interval_s: float = EVENT_INTERVAL_S,
 ) -> web.Application:
-    """Builds the application; it is read-only without the handlers that are optional.
+    """Builds the application. Without the optional handlers, it is read-only.
 
-    `goes_on` says at its end whether another takes over the port, so that open pages stay.
+    `goes_on` is called at shutdown, and tells whether another application takes over the port. If
+    so, open pages reconnect instead of showing that the node has left.
     """
     connections = Connections()
     app = web.Application(middlewares=[_guard, connections.limit], client_max_size=BODY_BYTES_MAX)
@@ -131,7 +134,7 @@ async def serving_page(app: web.Application, port: int | socket.socket) -> Async
 
 
 def listen_for_page(port: int) -> socket.socket:
-    """Listens on 127.0.0.1; port 0 takes any free port."""
+    """Returns a socket that listens on 127.0.0.1. Port 0 takes any free port."""
     try:
         return socket.create_server((LOOPBACK, port), backlog=BACKLOG)
     except OSError as error:
@@ -153,7 +156,7 @@ def page_url(listening: socket.socket) -> str:
 
 
 class _EventStreams:
-    """The open `/api/events` streams: the status and its formatted figures, once a second."""
+    """Serves the `/api/events` streams, which send the status and its figures once a second."""
 
     def __init__(
         self, read_status: ReadStatus, interval_s: float, goes_on: Callable[[], bool]
@@ -232,7 +235,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
 
 
 def _is_loopback(host: str) -> bool:
-    """Whether a Host header names this machine, with any port."""
+    """Returns whether a Host header names this machine, with any port."""
     name, colon, port = host.lower().rpartition(":")
     if not colon or not port.isdecimal():
         name = host.lower()
@@ -240,7 +243,11 @@ def _is_loopback(host: str) -> bool:
 
 
 def _is_from_other_site(request: web.Request) -> bool:
-    """Behind a proxy that rewrites Host, only the browser knows the page's own origin."""
+    """Returns whether the request comes from a web page of another origin.
+
+    Behind a proxy that rewrites Host, only the browser knows the page's own origin. Its
+    Sec-Fetch-Site header is therefore trusted too.
+    """
     scheme, _, host = request.headers.get("Origin", "").lower().partition("://")
     is_own = host == request.host.lower() or request.headers.get("Sec-Fetch-Site") == "same-origin"
     return scheme in ("http", "https") and not is_own
@@ -265,7 +272,10 @@ def _static_handler(body: bytes, content_type: str) -> Handler:
 
 
 def _acting(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
-    """Guards a route that acts. It answers with the new controls, or else that it has accepted."""
+    """Wraps the handler of a route that changes something, so that it requires `ACTION_HEADER`.
+
+    The route answers with the `Control` that `handle` returns, or with status 202 if there is none.
+    """
 
     async def post(request: web.Request) -> web.Response:
         if request.headers.get(ACTION_HEADER) != "1":
@@ -290,6 +300,7 @@ async def _post_action(act: Act, action: str, request: web.Request) -> Control:
 
 
 def _fields(body: bytes) -> Mapping[str, object]:
+    """Parses a request body as a JSON object, which may be empty. Raises UserError."""
     with suppress(ValueError, RecursionError):
         if isinstance(fields := json.loads(body.strip() or b"{}"), dict):
             return fields

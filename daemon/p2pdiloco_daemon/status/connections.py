@@ -1,7 +1,8 @@
-"""Bounds the connections of the status page's port, and the API's requests on them.
+"""Limits the connections to the status page's port, and the API requests that run on them.
 
-No client loses an answer to make room for another. A request past the limit gets status 429, and a
-connection past the limit waits in the kernel's queue until one ends or has been idle for a while.
+No client loses an answer to make room for another. A request past the limit gets status 429. A
+connection past the limit waits in the kernel's queue until another one ends or has been idle for a
+while.
 """
 
 import asyncio
@@ -16,16 +17,17 @@ from aiohttp.typedefs import Handler
 from p2pdiloco_daemon.status.api_routes import API_PREFIX, api_error_response
 
 REQUESTS_MAX = 64
-"""The API's requests in work: twice as many as the rollout worker runs at once."""
+"""The most API requests in progress, which is twice as many as the rollout worker runs at once."""
 CONNECTIONS_MAX = 96
-"""This leaves room for browsers and refusals. The page of `train` opens another connection for each
-request in work, and macOS gives a process only 256 descriptors."""
+"""The most open connections. It exceeds `REQUESTS_MAX` to leave room for browsers and refusals. It
+cannot be much higher: the page of `train` opens a second connection for each request in progress,
+and macOS gives a process only 256 descriptors."""
 BACKLOG = 1024
-"""The kernel's queue of connections, which takes none of this process's descriptors."""
+"""The length of the kernel's queue of connections, which use none of this process's descriptors."""
 IDLE_S = 2.0
-"""The time that a connection has for its next request before it may be closed for a new one."""
+"""How long a connection may be idle before it can be closed to make room for a new one."""
 _RETRY_S = 0.05
-"""The interval at which a full port looks for room."""
+"""The interval at which a waiting connection is tried again."""
 
 
 @dataclass(slots=True)
@@ -33,20 +35,20 @@ class _Use:
     """What a connection is doing."""
 
     last_at: float
-    """When it was opened, or its last request began or ended."""
+    """When the connection was opened, or when its last request began or ended."""
     is_in_work: bool = False
-    """Whether it waits for an answer of the API."""
+    """Whether the connection waits for an answer of the API."""
 
 
 class Connections:
-    """The connections of one application, which must have `limit` among its middlewares."""
+    """Tracks the connections of one application, which must have `limit` as a middleware."""
 
     def __init__(self) -> None:
         self._open: dict[web.RequestHandler, _Use] = {}
 
     @web.middleware
     async def limit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuses a request of the API past the limit, and protects the connection of any other."""
+        """Refuses an API request past the limit, and keeps an admitted one's connection open."""
         now = asyncio.get_running_loop().time
         use = self._open.setdefault(request.protocol, _Use(now()))
         generates = request.method == "POST" and request.path.startswith(API_PREFIX)
@@ -59,12 +61,13 @@ class Connections:
             use.last_at = now()
             use.is_in_work = False
         if self._is_full() and not response.prepared:
-            response.force_close()  # It says so in a header, so the client sends nothing more.
+            response.force_close()  # A header announces this, so the client sends nothing more.
         return response
 
     @asynccontextmanager
     async def accepting(self, listening: socket.socket, server: web.Server) -> AsyncIterator[None]:
-        """Hands the socket's connections to the server during the block, and then closes it."""
+        """Passes the socket's connections to the server during the block, then closes the
+        socket."""
         with listening:
             listening.setblocking(False)
             task = asyncio.create_task(self._accept(listening, server))
@@ -99,6 +102,7 @@ class Connections:
                 await asyncio.sleep(_RETRY_S)
 
     def _is_full(self) -> bool:
+        """Forgets the closed connections, and returns whether the open ones reach the limit."""
         self._open = {each: use for each, use in self._open.items() if each.transport is not None}
         return len(self._open) >= CONNECTIONS_MAX
 

@@ -1,4 +1,4 @@
-"""Status section for a node's pause and limits."""
+"""The status section that shows a node's pause and its limits."""
 
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -6,18 +6,21 @@ from typing import Annotated
 from p2pdiloco_daemon.status.figures import Metric
 
 ACTION_HEADER = "X-P2PDiloco"
-"""A custom header makes a browser ask first before it sends the request to another origin."""
+"""The header that every request that changes something must have. A custom header makes a browser
+ask this server first, before it sends a request from another site."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
+    """Why the node is paused, and until when."""
+
     cause: str
-    """"asked", "hours", "battery", "traffic" or "memory". It is "disk", "free_memory" or "port"
-    while the node lacks that to start again."""
+    """One of "asked", "hours", "battery", "traffic" and "memory". While the node lacks a resource
+    that it needs to start again, it is "disk", "free_memory" or "port"."""
     until: float | None
-    """Unix seconds; None if no time is known."""
+    """When the pause ends, in Unix seconds, or None if that is not known."""
     sentence: str
-    """Such as "Paused until 18:00."."""
+    """The pause in words, such as "Paused until 18:00." for a pause with an end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,12 +38,14 @@ class LimitTexts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Control:
+    """The pause and the limits in force. Requests that change them are answered with this too."""
+
     pause: Pause | None = None
     limits: LimitTexts = field(default_factory=LimitTexts)
     threads: Annotated[int, Metric("threads", "CPU threads to train with.")] = 1
     traffic_bytes: Annotated[
         int, Metric("period_traffic_bytes", "Bytes sent and received in the limit's period.")
     ] = 0
-    """In the period of the traffic limit, or today if there is none."""
+    """The traffic in the period of the traffic limit, or today's if there is no limit."""
     problem: str | None = None
     """Why the pause, the limits or the traffic count could not be saved."""

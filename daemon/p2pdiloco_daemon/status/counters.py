@@ -1,27 +1,33 @@
-"""Prometheus counters, which start at zero with the process and only rise.
+"""Turns the totals of the status into Prometheus counters, which start at zero and only rise.
 
-Many totals of the status do neither. The ledger is restored from disk and revised when the lineage
-changes, and tables forget their rarest rows. A counter adds up the rises of such a total.
+Many totals do neither. The ledger is restored from disk and revised when the lineage changes, and
+tables forget their rarest rows. A counter therefore adds up only the increases of its total.
 """
 
 from collections.abc import Hashable, Mapping
 from typing import TypeAlias
 
 Totals: TypeAlias = Mapping[str, Mapping[Hashable, float]]
-"""By the name of the metric, and then by its labels."""
+"""Values by the name of their metric, and then by their labels."""
 
 SERIES_MAX = 256
-"""Per metric. Reasons are labels, and each merge may bring a new one; tables keep 64 of them."""
+"""The most label combinations that one metric keeps. Reasons are labels, and each merge may bring a
+new one, although the tables keep only 64."""
 
 
 class Counters:
+    """Accumulates the increases of each total since the process started."""
+
     def __init__(self, restored: Totals) -> None:
-        """`restored` are the totals that earlier processes have left."""
+        """Starts from the totals that earlier processes have left, which are not counted."""
         self._last = dict(restored)
         self._counted: dict[str, dict[Hashable, float]] = {}
 
     def take(self, totals: Totals) -> Totals:
-        """Returns the counters, those of totals that have vanished included."""
+        """Adds the increases since the last call, and returns all counters.
+
+        A counter whose total has vanished keeps its value, unless the metric has too many.
+        """
         for name in dict.fromkeys([*totals, *self._last]):
             now, last = totals.get(name, {}), self._last.get(name, {})
             counted = self._counted[name] = dict(self._counted.get(name, {}))

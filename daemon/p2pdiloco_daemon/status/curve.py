@@ -1,22 +1,30 @@
-"""A curve in bounded memory, which halves its resolution when full."""
+"""Keeps a curve, such as the training loss, in bounded memory for the page's charts."""
 
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX, CurvePoint
 
 
 class Curve:
-    """At most `CURVE_POINTS_MAX` points (step, mean of the values added since the point before).
-    One at step 0 stays as it is."""
+    """A curve of at most `CURVE_POINTS_MAX` points, which halves its resolution when it is full.
+
+    Each point is a step, and the mean of the values that were added since the previous point. A
+    point at step 0 is never averaged with others.
+    """
 
     def __init__(self) -> None:
         self._start: list[CurvePoint] = []
         self._points: list[CurvePoint] = []
         self._width = 1
+        """The number of values that are averaged into one point."""
         self._bucket: list[float] = []
+        """The values of the point that is not complete yet."""
         self._step = 0
 
     def add(self, step: int, value: float) -> None:
-        """A point carries the last step of those it averages. A step before the last one, as after
-        a rollback, replaces the points from there on."""
+        """Adds a value. A point takes the step of the last value in its mean.
+
+        If `step` is lower than the previous one, as after a rollback, the points from that step on
+        are discarded.
+        """
         if step < self._step:
             self._points = [point for point in self._points if point[0] < step]
             self._bucket.clear()
@@ -30,11 +38,12 @@ class Curve:
             return
         self._points.append((step, sum(self._bucket) / len(self._bucket)))
         self._bucket.clear()
-        if len(self._points) == CURVE_POINTS_MAX - 2 * len(self._start):  # an even number
+        # That number is even, so the points can be paired.
+        if len(self._points) == CURVE_POINTS_MAX - 2 * len(self._start):
             self._halve()
 
     def points(self) -> tuple[CurvePoint, ...]:
-        """Returns all points. The last one's bucket may still be filling."""
+        """Returns all points. The last one may still be collecting values."""
         if not self._bucket:
             return (*self._start, *self._points)
         return (*self._start, *self._points, (self._step, sum(self._bucket) / len(self._bucket)))

@@ -1,8 +1,8 @@
-"""Derives a node's state and sentence from facts, in order of precedence.
+"""Derives a node's state and its sentence from the facts that the node has observed.
 
-`RULES` is that order. Each rule answers with a finding if it applies. The first finding is what the
-node says of itself, and the first that has a state gives the state. docs/reference/status.md lists
-them.
+Each rule returns a finding if it applies, and `RULES` lists the rules in order of precedence. The
+first finding is what the node says first about itself. The first finding that has a state decides
+the node's state. docs/reference/status.md lists the findings.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,15 +49,21 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
 class Diagnosis:
     state: NodeState
     findings: Sequence[Finding]
-    """The foremost, then the other problems, then what continues in spite of them."""
+    """The findings to show, in the order of `RULES`."""
 
     @property
     def sentence(self) -> str:
+        """The headlines and details of all findings, joined into one text."""
         words = (text for each in self.findings for text in (each.headline, each.detail))
         return " ".join(filter(None, words))
 
 
 def diagnose(facts: Facts) -> Diagnosis:
+    """Applies all rules, and chooses which of their findings are shown.
+
+    A working node shows the finding that decides its state, and all problems. A node that has
+    stopped working shows only the problems that still matter.
+    """
     found = [finding for rule in RULES if (finding := rule(facts))]
     foremost = next(each for each in found if each.cause.state)
     assert foremost.cause.state
@@ -75,7 +81,8 @@ def diagnose(facts: Facts) -> Diagnosis:
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
 """The problems that still matter to a node that has stopped working."""
 _SERVING = (Cause.STARTING, Cause.AWAITING_START, Cause.FOLLOWING, Cause.TRAINING)
-"""The states, without advice of their own, in which a peer may be relaying."""
+"""The causes under which a peer may be relaying for others, and which have no advice of their
+own."""
 
 
 def _on_dependents(facts: Facts) -> str:

@@ -14,48 +14,54 @@ from p2pdiloco_daemon.system.processes.death import Death
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """A node's observations. A text that is None means that all is well in that respect."""
+    """A node's observations.
+
+    A field that describes a problem is None or empty while there is none.
+    """
 
     directory: str = "this node's directory"
     pause: Pause | None = None
     is_stopping: bool = False
 
     condition: Condition | None = None
-    """None until the node's core exists."""
+    """What the core is doing, or None until the node has a core."""
     starting: str = "Starting."
+    """What the node is doing before it has a core."""
     no_spec: str | None = None
     """Why no peer has given the run's spec."""
     stage: tuple[Cause, str] | None = None
-    """The current stage of getting the files of the first step."""
+    """The current stage of getting the files that the first step needs, and its sentence."""
     file_problem: str | None = None
     file_lacks_room: bool = False
     is_receiving: bool = False
 
     is_settled: bool = False
     awaited: str = ""
-    """The core's sentence, while the node is ready and waits for the common start."""
+    """The core's sentence on whom it waits for, while the node is ready for the common start."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
     only_serves: bool = False
     """Whether the node has started without a learner, to serve its model to the owner."""
     ending: str = ""
+    """The core's explanation of what the end of the run waits for, or of how it went."""
     num_fragments_held: int = 0
     num_fragments: int = 0
     activity: str = ""
-    """The strategy's sentence for a node among others, or the bootstrap peer's."""
+    """The sentence on what the node does among others, from its strategy or the bootstrap peer."""
     activity_alone: str = ""
+    """The strategy's phrase on how the node trains while it is alone."""
     trains_beside: bool = False
-    """Whether this bootstrap peer's command has a node that is training."""
+    """Whether this is the bootstrap peer of `train`, and that command's node is training."""
     is_faulty: bool = False
     why_work_is_refused: str = ""
     going_back_to: int | None = None
-    """The version that the owner has ordered, until this node holds it."""
+    """The version of the owner's rollback, until this node holds that version."""
     jump: LossJump | None = None
 
     learner_death: Death | None = None
-    """Why it died, until its successor works."""
+    """Why the learner died, until its successor works."""
     learner_still_s: float | None = None
-    """It has taken no step for longer than this."""
+    """Set if the learner has taken no step for longer than this many seconds."""
     is_learner_starting: bool = False
     is_script: bool = False
     why_detached: str | None = None
@@ -63,40 +69,43 @@ class Facts:
     disk_error: str | None = None
     is_disk_full: bool = False
     idle_gpus: Sequence[str] = ()
-    """Why it trains on the CPU although a GPU is there."""
+    """The reasons why the node trains on the CPU although the machine has a GPU."""
 
     network_problem: str | None = None
     has_twin: bool = False
-    """Whether another machine has just signed with this node's key."""
+    """Whether another machine has recently signed with this node's key."""
     is_first_peer: bool = False
     refusal: str | None = None
     isolation_reason: str | None = None
     """Why no bootstrap peer is connected."""
     has_network: bool = True
     num_dependents: int = 0
-    """The members that reach the others only through this peer."""
+    """The number of members that reach the others only through this peer."""
     why_stays_relayed: str | None = None
-    """Why all of its tunnels lead through a free relay."""
+    """Why all of this node's tunnels lead through a free relay."""
     uplink: float = 0.0
+    """The uplink's rate in bytes per second."""
     needed_uplink: float = 0.0
-    """In bytes per second. The second is set while the first keeps this node out of the rounds."""
+    """The rate that the node would need. It is 0 unless a slow uplink keeps it out of the
+    rounds."""
     stops_in_s: float | None = None
-    """When a member that has lost all others stops training; 0 once it has."""
+    """The seconds until a member that has lost all others stops training, and 0 once it has."""
     hears_anybody: bool = False
     hears_first_peer: bool = False
-    """These two go by heartbeats, because a connection outlasts the peer at its end."""
+    """This and `hears_anybody` go by heartbeats, because a connection can outlast its peer."""
     has_first_peer_left: bool = False
     num_ready: int = 0
     num_unready: int = 0
     num_silent: int = 0
-    """These three count the other nodes that train, and have not left."""
+    """Like the two counts above, this covers the other nodes that train and have not left."""
     silent_names: Sequence[str] = ()
 
     is_step_overdue: bool = False
     """Whether an RL step takes much longer than those before it."""
     learning: Learning | None = None
-    """That of all members, which only the bootstrap peer has."""
+    """The RL results of all members, which only the bootstrap peer has."""
     poor_gain: GainEstimate | None = None
+    """The estimate of the swarm's gain, if it is poor enough for a warning."""
     could_use_adapter: bool = False
 
     @property

@@ -1,4 +1,8 @@
-"""Annotations that publish a status field, and their formatting."""
+"""The annotations that publish a field of the status, and the formatting of such fields.
+
+`Metric` exports a field to Prometheus. `Figure` shows it to people, in a group of figures that is
+called a *card*.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -19,12 +23,15 @@ Card = Literal[
     "headline", "setup", "plan", "rates", "rollouts", "dispatching", "experts", "machine"
 ]
 _BRIEF_CARDS = ("setup", "plan", "rates")
-"""These leave out a figure that has no value."""
+"""The cards that leave out a figure while it has no value."""
 
 
 @dataclass(frozen=True)
 class Metric:
-    """Exports a field as `p2pdiloco_NAME`: a counter if that ends in `_total`, else a gauge."""
+    """Exports a field as `p2pdiloco_NAME`.
+
+    A name that ends in `_total` makes a counter, and any other a gauge.
+    """
 
     name: str
     help: str
@@ -41,11 +48,12 @@ class Figure:
     """A key of `UNITS`, or a format specification such as ".3f"."""
     card: Card = "machine"
     note: str = ""
-    """A template over the fields of the same class and of the status: "{step_s:duration}"."""
+    """A text beside the value. It is a template over the fields of the same class and of the
+    status, such as "{step_s:duration}"."""
     fallback: str = ""
-    """Replaces the note while a value in it is unknown."""
+    """The text that replaces the note while a value in the note is unknown."""
     warn_above: float | str = inf
-    """A number, or the name of the field that has it."""
+    """The value above which the figure is shown as a warning, or the name of a field with it."""
     bad_above: float = inf
     unless: str = ""
     """A section of the status whose presence hides this figure."""
@@ -65,6 +73,7 @@ def unit_of(document: JsonObject) -> str:
 
 
 def plural(number: int, noun: str) -> str:
+    """Returns a number with its noun, such as "1 member" or "1,200 members"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
@@ -83,7 +92,10 @@ UNITS: dict[str, Callable[[Any], str]] = {
 
 
 def declared(schema: type, kind: type[_T]) -> Iterator[tuple[tuple[str, ...], _T]]:
-    """Yields (field path, annotation) from nested dataclasses, but not from lists of them."""
+    """Yields the path and the annotation of each field of `schema` that is annotated with `kind`.
+
+    Nested dataclasses are searched too, but lists of dataclasses are not.
+    """
     for field in fields(schema):
         arguments = get_args(field.type)
         yield from (((field.name,), each) for each in arguments if isinstance(each, kind))
@@ -93,7 +105,10 @@ def declared(schema: type, kind: type[_T]) -> Iterator[tuple[tuple[str, ...], _T
 
 
 def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
-    """Formats the figures, by card. Skips fields that are missing, as they are on older nodes."""
+    """Formats the figures of a status document, and returns them by card.
+
+    Fields that are missing, as they are on older nodes, are skipped.
+    """
     cards: dict[str, list[JsonObject]] = {}
     for (*parents, name), figure in declared(schema, Figure):
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
@@ -113,7 +128,7 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
 
 
 def _is_awaited(figure: Figure, document: JsonObject) -> bool:
-    """Whether a figure without a value keeps its place."""
+    """Returns whether a figure keeps its place on its card while it has no value."""
     if figure.optional == "for scripts":
         is_script_run = document.get("run", {}).get("is_script")
         return not (is_script_run or (document.get("learner") or {}).get("is_script"))
@@ -121,6 +136,7 @@ def _is_awaited(figure: Figure, document: JsonObject) -> bool:
 
 
 def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject:
+    """Returns the label, text, note and tone with which the field `name` is shown."""
     level = values[name] if isinstance(values[name], int | float) else -inf
     note = _UnitFormatter().fill(in_unit(figure.note, unit), values)
     bound = figure.warn_above
@@ -134,8 +150,10 @@ def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject
 
 
 class _UnitFormatter(Formatter):
+    """A formatter that accepts the keys of `UNITS` as format specifications."""
+
     def fill(self, template: str, values: JsonObject) -> str | None:
-        """Returns None if a value in the template is unknown."""
+        """Fills in the template, or returns None if one of its values is unknown."""
         try:
             return self.vformat(template, (), {k: v for k, v in values.items() if v is not None})
         except LookupError:

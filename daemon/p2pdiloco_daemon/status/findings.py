@@ -1,4 +1,4 @@
-"""The causes behind a node's states, and their texts for people."""
+"""What a diagnosis can find: the causes behind a node's states, and the texts that explain them."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -10,7 +10,11 @@ Tone = Literal["good", "busy", "idle", "warn", "bad"]
 
 
 class Cause(Enum):
-    """Each has its name in JSON, a label, a tone, and a state unless the node's is unchanged."""
+    """A condition that a node can find itself in.
+
+    Each cause has its name in JSON, a label, a tone, and the node state that it implies. The state
+    is None for a problem that does not change the node's state.
+    """
 
     label: str
     tone: Tone
@@ -71,12 +75,15 @@ class Cause(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
+    """A cause that applies now, with what has happened and what the user can do about it."""
+
     cause: Cause
     label: str
     tone: Tone
     headline: str
     detail: str
-    """It may quote peers and child processes: untrusted text. This and `advice` may be empty."""
+    """More about the cause. It is untrusted text, because it may quote peers and child processes.
+    Like `advice`, it may be empty."""
     advice: str
 
     @classmethod

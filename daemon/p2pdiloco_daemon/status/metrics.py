@@ -25,6 +25,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def metrics_text(status: Status) -> str:
+    """Returns the body of `GET /metrics`, in Prometheus' text format."""
     return generate_latest(_StatusCollector(status)).decode()
 
 
@@ -62,19 +63,23 @@ def _is_counter(metric: Metric) -> bool:
 
 def _series(status: Status) -> Iterator[tuple[Metric, dict[Hashable, float]]]:
     """Yields each metric with its known values, by their labels."""
-    value: Any  # a number, or one for each label
+    value: Any  # A number, or a mapping from labels to numbers.
     for metric, value in (*_fields(status), *_labelled(status), *_sums(status), *_control(status)):
         values = sorted((value or {}).items()) if metric.by else [((), value)]
         yield metric, {key: number for key, number in values if number is not None}
 
 
 def _label_values(key: object) -> list[str]:
-    """Replaces lone surrogates, which text from peers may contain and UTF-8 cannot."""
+    """Returns a key as label values.
+
+    Unpaired surrogates, which text from peers may contain and UTF-8 cannot encode, are replaced.
+    """
     parts = key if isinstance(key, tuple) else (key,)
     return [str(part).encode(errors="replace").decode() for part in parts]
 
 
 def _fields(status: Status) -> Iterator[tuple[Metric, Any]]:
+    """Yields the metrics that are declared on fields of the status, with their values."""
     for path, metric in declared(type(status), Metric):
         if status.overview and path[0] in LEARNER_SECTIONS:
             continue
@@ -142,6 +147,7 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
 
 
 def _control(status: Status) -> Iterator[tuple[Metric, Any]]:
+    """Yields the metrics of the pause and the limits, which the bootstrap peer does not have."""
     if (control := status.control) is None:
         return
     pause = control.pause

@@ -1,4 +1,4 @@
-"""What the bootstrap peer of `train` shows of the node that trains beside it."""
+"""Keeps what the bootstrap peer of `train` shows about the node that trains on the same machine."""
 
 import math
 from typing import NamedTuple
@@ -8,16 +8,17 @@ from p2pdiloco_daemon.status.figures import JsonObject
 
 
 class NodeNews(NamedTuple):
-    """A supervised node's event "loss", as a JSON array."""
+    """What a supervised node reports in its event "loss", where it is a JSON array."""
 
     words: str = ""
-    """Its faults and its loss, for a line in the terminal."""
+    """The node's problems and its loss, for a line in the terminal."""
     is_training: bool = False
     loss: float | None = None
-    """That of its last steps."""
+    """The training loss of the node's last steps."""
     page_url: str | None = None
     rollouts: JsonObject | None = None
-    """That section of its status, without the error, which could overflow an event."""
+    """The section `rollouts` of the node's status. Its last error is left out, because that could
+    be too long for an event."""
 
 
 class OwnTraining:
@@ -26,11 +27,12 @@ class OwnTraining:
     def __init__(self) -> None:
         self.news, self.curve = NodeNews(), Curve()
         self.loss: float | None = None
-        """The mean between the last two merges."""
+        """The mean training loss between the last two merges."""
         self._tokens: int | None = None
         self._sum, self._count = 0.0, 0
 
     def take(self, news: NodeNews, tokens_merged: int) -> None:
+        """Takes the node's news, and adds a point to the curve if more tokens were merged."""
         self.news = news
         if news.loss is None or not math.isfinite(news.loss):
             return

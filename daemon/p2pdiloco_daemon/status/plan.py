@@ -1,4 +1,4 @@
-"""Status section for an adaptive run's plan on this node, with its reasons."""
+"""The status section that shows an adaptive run's plan on this node, and the reasons for it."""
 
 from dataclasses import dataclass
 from typing import Annotated, Self
@@ -10,6 +10,8 @@ from p2pdiloco_daemon.status.figures import Figure, Metric
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
+    """How often this node merges and how much it sends, as the core has planned it."""
+
     inner_steps: Annotated[
         int,
         Metric("plan_inner_steps", "H: steps between two merges of a fragment."),
@@ -71,12 +73,17 @@ class Plan:
     ] = None
     """None with fewer than two learners, and in runs without a forecast."""
     offers: Annotated[str | None, Figure("This learner offers", "text", "plan")]
-    """This and `grace_s` are None in gossip, which has no synchronizer."""
+    """Which of its work this learner contributes to a round."""
 
     @classmethod
     def of(
         cls, plan: RoundPlan, step_s: float, *, scales: bool = False, decay: float | None = None
     ) -> Self:
+        """Builds the section.
+
+        `step_s` is the time of one update on this node, and `scales` says whether the run scales
+        its batch and learning rates.
+        """
         slow = "its last finished step, because it is slower than the swarm"
         offers = slow if step_s > plan.slow_step_s else "its work at the end of the current step"
         if plan.stride > 1:

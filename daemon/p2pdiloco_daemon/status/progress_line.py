@@ -22,20 +22,21 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 POLL_S = 1.0
 LOG_EVERY_S = 30.0
-"""A day of these lines takes 300 kB."""
+"""The interval at which progress is logged. A day of these lines takes 300 kB."""
 LOG_NEWS_S = 5.0
 """A change of what the peer is doing is logged sooner, but no more often than this."""
 
 PROBLEM_LOOKS = 5
-"""A problem is logged once it has lasted so many looks, which spares those of a waking machine."""
+"""A problem is logged once it has lasted for this many polls. That leaves out the brief problems of
+a machine that has just woken up."""
 REPEAT_LOOKS = 300
-"""One that comes back within so many looks counts as the same."""
+"""A problem that comes back within this many polls is not logged again."""
 
 WARNINGS_KEPT = 8
-"""A problem's detail is left out if one of this many last warnings has given it."""
+"""The number of recent warnings that are kept, so that a problem's detail does not repeat them."""
 
 NAMES_MAX = 6
-"""The names of more members would not fit a line. The status page lists all."""
+"""The most members that the line names, because more would not fit. The status page lists all."""
 
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 
@@ -43,9 +44,10 @@ logger = logging.getLogger(__name__)
 
 
 class ProblemLog(logging.Handler):
-    """Logs each problem of the page once, as a warning, which also reaches a supervisor.
+    """Logs each problem that the page shows once, as a warning, which also reaches a supervisor.
 
-    It hears the other warnings, so that it does not repeat the part that has found the problem.
+    The part that has found a problem may already have logged it. To avoid repeating that, this
+    class is also a logging handler, and sees the other warnings.
     """
 
     def __init__(self) -> None:
@@ -53,10 +55,13 @@ class ProblemLog(logging.Handler):
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
         self._num_looks = 0
         self._ages: dict[Cause, int] = {}
+        """For each current cause, the number of consecutive polls in which it was found."""
         self._known_until: dict[Cause, int] = {}
+        """For each reported cause, the last poll in which it is not reported again."""
 
     @contextmanager
     def listening(self) -> Iterator[None]:
+        """Receives the process's warnings during the block."""
         logging.getLogger().addHandler(self)
         try:
             yield
@@ -72,12 +77,13 @@ class ProblemLog(logging.Handler):
                 self._warnings.append(record.getMessage().lower())
 
     def _new_detail(self, finding: Finding) -> str:
-        """Returns the sentences of the detail that no recent warning has had."""
+        """Returns those sentences of the finding's detail that no recent warning contains."""
         said = "\n".join(tuple(self._warnings))
         sentences = re.split(r"(?<=\.) ", finding.detail)
         return " ".join(each for each in sentences if each.lower().rstrip(".") not in said)
 
     def look(self, status: Status) -> None:
+        """Logs the problems in `status` that have lasted long enough, and were not reported yet."""
         self._num_looks += 1
         self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
         for each in status.findings:
@@ -92,8 +98,10 @@ class ProblemLog(logging.Handler):
 async def show_progress(
     read_status: Callable[[], Status], own_loss: Callable[[], str] = lambda: ""
 ) -> None:
-    """Keeps the line current on a terminal, and elsewhere logs it now and then. `own_loss` is that
-    of a node that trains beside a bootstrap peer."""
+    """Keeps a progress line current on a terminal, and otherwise logs it now and then.
+
+    On the bootstrap peer of `train`, `own_loss` returns the loss of the node beside it.
+    """
     now, problems = asyncio.get_running_loop().time, ProblemLog()
     logged, logged_at, logged_activity = "", now(), None
     with live_line() as show, problems.listening():
@@ -113,7 +121,8 @@ async def show_progress(
 
 
 async def send_losses(read_status: Callable[[], Status]) -> None:
-    """Tells a supervisor the problems, and the news for its own line and page."""
+    """Sends a supervisor this node's problems, and the `NodeNews` for its progress line and
+    page."""
     sent, problems = "", ProblemLog()
     try:
         with problems.listening():
@@ -122,7 +131,7 @@ async def send_losses(read_status: Callable[[], Status]) -> None:
                 problems.look(status := read_status())
                 if sent != (sent := json.dumps(_news_of(status))):
                     send_event("loss", sent)
-    finally:  # a paused node sends nothing
+    finally:  # A paused node sends nothing, so the last news must not stay.
         send_event("loss", json.dumps(NodeNews()))
 
 
@@ -135,7 +144,11 @@ def _news_of(status: Status) -> NodeNews:
 
 
 def line_of(status: Status, own_loss: str = "") -> str:
-    """Returns the figures while there is training, else the sentence, and nothing at the end."""
+    """Returns the progress as one line of text.
+
+    It has the figures while there is training, is empty once the run is finished, and is the
+    status's sentence otherwise.
+    """
     if _has_figures(status):
         bar = bar_of(status, own_loss)
         return f"{bar.label}: {bar.figures}, {bar.details}"
@@ -179,6 +192,7 @@ def _is_at_work(status: Status) -> bool:
 
 
 def _progress(status: Status) -> Iterator[str]:
+    """Yields how far the run is and, if it has an end, how much time is left."""
     if (done := status.completion) is None:
         return
     if done.percent is None or not done.end_tokens:
@@ -187,12 +201,13 @@ def _progress(status: Status) -> Iterator[str]:
     yield f"{done.percent:g} %"
     left_s, speed = done.left_s, _speed(status)
     if left_s is None and speed and status.merges_total < JUMPS_NEEDED * len(status.fragments):
-        left_s = (done.end_tokens - done.tokens_merged) / speed  # the merges give no rate yet
+        # There are too few merges for a rate, so the members' speeds stand in.
+        left_s = (done.end_tokens - done.tokens_merged) / speed
     yield "time left unknown" if left_s is None else f"{rough_duration(left_s)} left"
 
 
 def _rate(status: Status) -> str:
-    """Returns the speed of all members together, in all processed tokens where that is known."""
+    """Returns the speed of all members together. It counts prompts too, if their share is known."""
     processed = sum(each.processed_tokens_per_s or 0.0 for each in status.members if each.alive)
     if processed:
         return f"{processed:,.0f} {status.run.unit}s/s"
@@ -208,7 +223,11 @@ def _members(status: Status) -> str:
 
 
 def _name_of(member: Member, status: Status) -> str:
-    """A member without a name goes by that of its invite, which only the bootstrap peer knows."""
+    """Returns a member's name.
+
+    One without a name goes by its invite's name on the bootstrap peer, which alone knows that, and
+    by its short id elsewhere.
+    """
     if member.is_self:
         return "you"
     has_own_name = member.name not in ("", short_id(member.peer))

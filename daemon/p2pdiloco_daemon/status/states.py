@@ -1,4 +1,4 @@
-"""The states of a node and of its child processes. Use them through `view`."""
+"""The states of a node and of its child processes. Import them from `view`."""
 
 from enum import StrEnum
 
@@ -14,7 +14,7 @@ class NodeState(StrEnum):
     """Training locally, without another node to merge with."""
     PAUSED = "paused"
     SETTLED = "settled"
-    """Asked to stop training; everything merged that can be, anchors at rest."""
+    """Training has stopped on request, and all merges have arrived."""
     STOPPING = "stopping"
     ERROR = "error"
     """The learner is dead or stuck."""
@@ -29,7 +29,7 @@ class LearnerState(StrEnum):
 
     STARTING = "starting"
     WAITING = "waiting"
-    """Running, and not stepping until every fragment was installed once."""
+    """The learner runs, but takes no step until it has received every fragment."""
     TRAINING = "training"
     IDLE = "idle"
     """The learner has processed all its rollouts and waits for more."""
@@ -45,6 +45,6 @@ class RolloutState(StrEnum):
 
     STARTING = "starting"
     WAITING = "waiting"
-    """Running, and without weights yet."""
+    """The worker runs, but has no weights yet."""
     SERVING = "serving"
     RESTARTING = "restarting"

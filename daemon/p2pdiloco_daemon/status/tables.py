@@ -1,4 +1,4 @@
-"""Status sections that the page draws as tables; use them through `view`."""
+"""The status sections that the page draws as tables. Import them from `view`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,12 +9,12 @@ from p2pdiloco_daemon.status.figures import Metric
 
 
 class FragmentSync(StrEnum):
-    """The state of this node's copy of a fragment, against the newest known version."""
+    """How this node's copy of a fragment compares with the newest known version."""
 
     IN_SYNC = "in_sync"
     BEHIND = "behind"
     DIVERGED = "diverged"
-    """Our state at this version is not the lineage's: being replaced by fetching."""
+    """The local state does not match the lineage at this version, and is being fetched again."""
     FETCHING = "fetching"
     EMPTY = "empty"
 
@@ -27,7 +27,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchedWorker:
-    """The deliveries of one rollout worker since this node started."""
+    """What one rollout worker has delivered since this node started."""
 
     peer: str
     turns: int
@@ -48,7 +48,7 @@ class Round:
 
     fragment: int
     version: int
-    """The version it made, or would have made."""
+    """The version that the round made, or would have made."""
     term: int
     attempt: int
     synchronizer: str
@@ -56,55 +56,59 @@ class Round:
     outcome: str
     """One word, for example "merged", "abandoned", "superseded"."""
     reason: str
-    """Why it closed as it did, one sentence for a reader."""
+    """A sentence on why the round ended as it did."""
     seconds_ago: float
     duration_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fragment:
+    """This node's copy of one fragment."""
+
     index: int
     version: Annotated[int, Metric("fragment_version", "Version of the fragment held here.")]
     head_version: Annotated[int, Metric("fragment_head_version", "Newest version in the swarm.")]
     state: FragmentSync
     num_values: int
     digest: str | None = None
-    """First characters of the state digest: equal on all nodes that hold this version. None while
-    nothing is held, and for the moment in which the version changes."""
+    """The first characters of the state's digest, which is equal on all nodes with this version. It
+    is None while no state is held, and for a moment whenever the version changes."""
     record_digest: str | None = None
     """Digest of the merge record that made this version; None for version 0."""
     local_steps: int = 0
     """Inner steps since this fragment was last overwritten."""
     merged_tokens: int = 0
-    """Tokens of all merges in this version's lineage; equals the sum of all nodes' `merged`."""
+    """The tokens of all merges that led to this version: the sum of all nodes' `merged`."""
     damaged_times: Annotated[int, Metric("fragment_damaged_total", "Memory corruptions found.")] = 0
     mended_s_ago: float | None = None
-    """When a copy that was damaged, or had diverged, was last replaced."""
+    """The seconds since a damaged or diverged copy was last replaced."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
+    """A node of the run, as this node sees it."""
+
     peer: str
     name: str
-    """Chosen by that peer: untrusted text."""
+    """The name that the member has chosen. It is untrusted text."""
     is_self: bool = False
     alive: bool = True
     has_left: bool = False
-    """It said goodbye, to pause or for good."""
+    """Whether the member has said goodbye, to pause or for good."""
     ready: bool = True
-    """Holds every fragment and can take part in a round."""
+    """Whether the member holds every fragment, and can take part in a round."""
     role: Role = Role.LEARNER
     versions_behind: int | None = None
     step_s: float | None = None
     tokens_per_s: float | None = None
-    """The tokens that the run counts: of chats, only the answers."""
+    """The member's speed in the tokens that the run counts. In chats, only answers count."""
     processed_tokens_per_s: float | None = None
-    """All tokens, prompts included; null where this peer cannot know their share."""
+    """The speed in all tokens, prompts included, or None if this peer cannot know their share."""
     last_heard_s: float | None = None
-    """Seconds since it was last heard of; 0 for this node."""
+    """The seconds since the last news of the member, and 0 for this node."""
     is_synchronizer: bool = False
     invite_name: str | None = None
-    """The owner's name for the invite that admitted it, or else the start of its id."""
+    """The owner's name for the invite that admitted the member, or else the start of its id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,14 +117,15 @@ class NextSync:
 
     fragment: int
     steps: int
-    """Inner steps since it was last received."""
+    """The inner steps since the fragment was last received."""
     opens: int
-    """Steps after which it may be merged."""
+    """The number of steps from which on the fragment may be merged."""
     closes: int
-    """Steps after which the merge can no longer be deferred."""
+    """The number of steps from which on the merge can no longer be deferred."""
     asks_for_time: bool
+    """Whether this node asks the synchronizer to defer the merge."""
     reason: str
-    """Why this node wants it merged now, or waits."""
+    """Why this node wants the merge now, or wants to wait."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +133,7 @@ class Bound:
     """A bound on the latency of answers at the current load."""
 
     bound_s: float | None
-    """95 % of the answers should take no longer; None if that cannot be said."""
+    """The time within which 95 % of the answers should come, or None if that is not known."""
     late: float | None
     """The share of answers that took longer than the target."""
     coverage: float | None
@@ -137,11 +142,11 @@ class Bound:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pacing:
-    """When merges come in a run that leaves slack, and what that rests on."""
+    """When this node wants its merges in a paced run, and the measurements behind that."""
 
     policy: str
     sentence: str
-    """The fragment that is nearest to its next merge, and why it is merged or waits."""
+    """Says which fragment is merged next, and why that merge is ready or deferred."""
     pressure: Mapping[str, float] = field(default_factory=dict)
     """The load by source ("link", "serving", "checkpoint", "owner"), from 0 to 1."""
     fragments: Sequence[NextSync] = ()
@@ -155,4 +160,4 @@ class Pacing:
     """The bound during a transfer or merge."""
     answers_total: int = 0
     relearned: int = 0
-    """Resets of the latency model, made when the machine's behaviour changed."""
+    """How often the latency model was reset, because the machine's behaviour had changed."""

@@ -1,8 +1,9 @@
-"""The status schema: one declaration for JSON, metrics, command and page.
+"""The schema of the status, from which the JSON, the metrics, the command and the page are made.
 
-The fields are the keys of `GET /api/status`; `Metric` exports it and `Figure` shows it to people.
-Fields may be added, but none is renamed or changes its unit. Durations are monotonic seconds (`_s`)
-and `None` means "not known yet". The sections that are not frozen are base classes of reports.
+The fields are the keys of `GET /api/status`. A `Metric` annotation exports a field, and a `Figure`
+shows it to people. Fields may be added, but none is ever renamed or changes its unit. Durations
+(`_s`) are monotonic seconds, and `None` means "not known yet". The sections that are not frozen are
+the base classes of reports, which are updated in place.
 """
 
 import dataclasses
@@ -41,21 +42,25 @@ from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 CURVE_POINTS_MAX = 500
-"""Points sent per curve: more than a screen has columns for, and still only 10 KB of JSON."""
+"""The most points that are sent of a curve. That is enough for a chart, and only 10 kB of JSON."""
 ROUNDS_MAX = 20
 EVENTS_MAX = 50
 MEMBERS_MAX = 200
-"""Bounds the work of page and event loop per second; `num_members` counts unlisted members too."""
+"""The most members that are listed, which bounds the work of the page and of the event loop.
+`num_members` counts the others too."""
 LEARNER_SECTIONS = ("learner", "tokens")
-"""A status with an overview has null for these in JSON, and none of their metrics."""
+"""The sections that the bootstrap peer lacks. Its JSON has null for them, and its metrics omit
+them."""
 
 CurvePoint: TypeAlias = tuple[int, float]
-"""(inner step, value)."""
+"""An inner step, and a curve's value there."""
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
+    """The run's identity, and the words in which its task counts and evaluates."""
+
     id: str
     """Hex digest of the signed run spec."""
     name: str
@@ -67,7 +72,8 @@ class Run:
     unit: str = "token"
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"
-    """Or "training-set", if the data is too small to hold any out. The keys keep their names."""
+    """The data on which the model is evaluated. It is "training-set" if there is too little data to
+    hold any out. The keys of the status say "held_out" in either case."""
     loss_per: str = "token"
     """The loss is in nats per "token", "image" or "pair"."""
     accuracy_name: str = "accuracy"
@@ -77,7 +83,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """Tokenizing, checking, downloading or fetching that is under way."""
+    """A piece of work that is under way, such as tokenizing, checking or downloading a file."""
 
     what: str
     done_bytes: int
@@ -86,17 +92,17 @@ class Progress:
     bytes_per_s: float | None
     left_s: float | None
     words: str
-    """The numbers, for people."""
+    """The numbers above, formatted for people."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Files:
-    """Where the data and the base model come from; None for what the run does not carry."""
+    """Where the data and the base model come from. A field is None if the run has no such files."""
 
     base_source: Annotated[str | None, Figure("Base model", "text", "setup")] = None
     data_source: Annotated[str | None, Figure("Data", "text", "setup")] = None
     data_notes: Sequence[str] = ()
-    """Notes on the read and skipped parts of this member's own data."""
+    """Notes on which parts of this member's own data were read, and which were skipped."""
     shards_held: Annotated[
         int | None,
         Metric("shards_held", "Training shards on this node's disk."),
@@ -111,10 +117,10 @@ class Files:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenLedger:
-    """Where every token this node processed has gone.
+    """Accounts for every token that this node has processed.
 
-    One token trains all P fragments and each fragment is merged apart, so the unit is one token in
-    one fragment. `processed = merged + pending + rejected + lost`, exactly.
+    One token trains all P fragments, and each fragment is merged separately, so the unit is one
+    token in one fragment. `processed = merged + pending + rejected + lost` holds exactly.
     """
 
     processed: Annotated[
@@ -152,6 +158,8 @@ class TokenLedger:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Synchronizer:
+    """The node that is expected to run the next round of fragment 0."""
+
     peer: str
     is_self: bool
 
@@ -171,22 +179,23 @@ class Traffic:
     upload_limit_bytes_per_s: Annotated[
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
-    """Keeps messages from queueing behind payloads; None until the link has been saturated."""
+    """The limit that keeps messages from queueing behind payloads. It is None until the link has
+    been saturated once."""
     upload_capacity_bytes_per_s: float | None = None
     """The uplink's measured capacity, or its share of a relay's; only in an adaptive run."""
     relay_limit: Annotated[str | None, Figure("Limited by a relay", "text", optional=True)] = None
-    """Which relay allows less than the uplink carries; null if none does."""
+    """Says which relay limits this node to less than its uplink carries, or is None."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Path:
-    """The way that the traffic to one peer takes."""
+    """How the traffic to one peer is routed."""
 
     peer: str
     kind: str
     """One of "direct", "relayed", or "none" if the last dial has failed."""
     words: str
-    """They name the relay, or the cause if there is no path."""
+    """A description for people, which names the relay, or the cause if there is no path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,7 +206,7 @@ class Network:
     """False while the process restarts."""
     restarts: Annotated[int, Metric("network_restarts_total", "Network process restarts.")] = 0
     last_error: str | None = None
-    """Why it ended last."""
+    """Why the process ended the last time."""
     reach: Annotated[str | None, Figure("Reached by others", "text")] = None
     tunnel: Annotated[str | None, Figure("Tunnel", "text", optional=True)] = None
     """Where the tunnel meets others, or why it does not; null if the run names no relays."""
@@ -207,7 +216,7 @@ class Network:
         int | None,
         Figure("Members with no other relay", optional=True),
     ] = None
-    """The members that lose others when this peer stops; null if there are none."""
+    """The number of members that lose others when this peer stops, or None if there are none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,6 +233,8 @@ class LoopLag:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
+    """How the model is being saved, and how much the node writes to its disk."""
+
     last_saved_s_ago: Annotated[
         float | None,
         Metric("checkpoint_age_seconds", "Seconds since the last save."),
@@ -238,7 +249,8 @@ class Checkpoint:
         Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
         Figure("Written in 24 h", "bytes", warn_above="budget_bytes_per_day", optional=True),
     ] = None
-    """The kernel's count for all of the node's processes, since its start at most. Linux only."""
+    """The kernel's count for all of the node's processes. It covers less than 24 hours if the node
+    is younger than that, and exists only on Linux."""
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
@@ -275,19 +287,19 @@ class Disagreement:
             unless="overview",
         ),
     ] = None
-    """Compares predictions on a fixed probe; a rise precedes spikes of the loss."""
+    """The distance between the predictions on a fixed probe. It rises before the loss spikes."""
     parameters: Annotated[
         float | None, Metric("parameter_disagreement", "Euclidean distance before the last mix.")
     ] = None
     parameters_share: float | None = None
     """The same distance, relative to the norm of the parameters."""
     curve: Sequence[CurvePoint] = ()
-    """(inner step, `outputs`)."""
+    """The points (inner step, `outputs`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One line of what happened, for people."""
+    """A line of the page's log."""
 
     seconds_ago: float
     text: str
@@ -295,6 +307,8 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
+    """The whole status of a member's node or of a bootstrap peer."""
+
     protocol_version: int
     app_version: str
     peer_id: str
@@ -304,9 +318,9 @@ class Status:
     sentence: str
     """The node's activity and its reason, in words that a volunteer understands."""
     findings: Sequence[Finding] = ()
-    """The parts of `sentence`, the foremost first, each with its cause and what to do."""
+    """The parts of `sentence`, each with its cause and advice. The most important comes first."""
     control: Control | None = None
-    """None on the bootstrap peer."""
+    """The pause and the limits. The bootstrap peer has none."""
     directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()
@@ -319,7 +333,7 @@ class Status:
     defences: whole_run.Defences | None = None
     """None unless the run is robust."""
     overview: whole_run.Overview | None = None
-    """Only the bootstrap peer has one."""
+    """The view of the whole run, which only the bootstrap peer has."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
@@ -335,7 +349,8 @@ class Status:
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
     recent_episodes: Sequence[Episode] = ()
-    """A sample from this node's worker, or on the bootstrap peer from a member's, newest first."""
+    """A sample of episodes, newest first. It comes from this node's rollout worker, or on the
+    bootstrap peer from a member's."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
@@ -371,7 +386,7 @@ class Status:
     """None in a run whose merges come as soon as they are due."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """This node included, but no observer."""
+    """The nodes that train, this one included. Observers are not listed."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[
@@ -382,10 +397,10 @@ class Status:
     events: Sequence[Event] = ()
     """Newest first."""
     counters: Totals = field(default_factory=dict)
-    """The values that the metrics export in place of these totals; no key of the document."""
+    """The values of the Prometheus counters; see `counters.py`. The JSON leaves them out."""
 
     def to_json(self) -> JsonObject:
-        """Returns the document of `GET /api/status`: plain types, bounded lists, no NaN."""
+        """Returns the document of `GET /api/status`, with plain types, bounded lists and no NaN."""
         bounded = dataclasses.replace(
             self,
             loss_curve=self.loss_curve[-CURVE_POINTS_MAX:],

@@ -19,15 +19,17 @@ class Completion:
     ]
     left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at the recent rate.")]
     words: str
-    """The numbers for people, with the reason for any that is unknown."""
+    """The progress in words for people, with the reason if a number is unknown."""
     export_command: str | None = None
-    """Set once the run is finished."""
+    """The command that exports the model, once the run is finished."""
     is_final: bool = False
     """Whether the node has finished with a model that is saved, and confirmed by another node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
+    """Who may use the run, and which requests this node has refused."""
+
     members_only: Annotated[bool, Metric("members_only", "Whether only members are served.")]
     words: str
     addresses: Sequence[str] = ()
@@ -40,6 +42,8 @@ class Access:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
+    """One of the owner's signed orders."""
+
     number: int
     issued_at: int
     """Seconds since 1970, by the owner's clock."""
@@ -49,8 +53,11 @@ class Order:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearningRates:
-    """The rates in force. The inner ones are peaks, which the run's schedule scales; a script has
-    its own."""
+    """The learning rates in force.
+
+    The inner ones are peak values, which the run's schedule scales. They are None for a script,
+    which sets its own.
+    """
 
     inner: Annotated[
         float | None,
@@ -72,19 +79,21 @@ class LearningRates:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedMember:
-    """A member that is flagged as faulty, and left out of the merges."""
+    """A member that is flagged as faulty, and left out of the merges. "Named" means flagged."""
 
     peer: str
     is_self: bool
     reason: str
     num_accusers: int
     proof: str | None
-    """The digest of a false merge record that it has signed."""
+    """The digest of a false merge record that the member has signed, if there is one."""
     words: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Defences:
+    """The flagged members, and the outcomes of this node's audits."""
+
     named: Sequence[NamedMember] = ()
     audits: Annotated[
         Mapping[str, int], Metric("audits_total", "Merges audited by this node.", ["outcome"])
@@ -105,15 +114,19 @@ class LossJump:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
+    """A model's answer to the prompt of a `Sample`."""
+
     text: str
     is_cut: bool
-    """Whether a limit of tokens or time has ended it."""
+    """Whether a limit on tokens or time has cut the answer short."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A held-out prompt, and the likeliest answers of the base and the final model. All three are
-    untrusted text."""
+    """A held-out prompt, with the likeliest answers of the base model and of the final model.
+
+    All three are untrusted text.
+    """
 
     prompt: str
     before: Answer
@@ -122,7 +135,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """The held-out loss of the merged model in nats per token, measured by the bootstrap peer."""
+    """The bootstrap peer's evaluations of the merged model. Losses are in nats per token."""
 
     loss: Annotated[
         float | None,
@@ -191,8 +204,8 @@ class Evaluation:
     accuracy_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, accuracy)."""
     curve_sample_share: float = 1.0
-    """The part of the held-out sample that the curves are of; less than 1 in a short run. The
-    losses above are of that part too, until the final result replaces them."""
+    """The share of the held-out sample on which the curves are evaluated, which is below 1 in a
+    short run. The losses above use that share too, until the final result replaces them."""
     schedule: str | None = None
     """Why an evaluation is running now, or why none is."""
     problem: str | None = None
@@ -200,11 +213,11 @@ class Evaluation:
     scorer: str | None = None
     """What the learner on this machine does for evaluation, if there is one."""
     precisions: Sequence[str] = ()
-    """Those in which the curve was evaluated; points of different ones are not comparable. The last
-    is that of `loss`, `best_loss` and `base_loss`."""
+    """The precisions in which the curve was evaluated. Points of different precisions are not
+    comparable. `loss`, `best_loss` and `base_loss` are in the last one."""
     jump: LossJump | None = None
     comparison: str | None = None
-    """The loss before and after training, for people. Like `samples`, only once it has ended."""
+    """The losses before and after training, in words. Like `samples`, it is set only at the end."""
     earlier_model: str | None = None
     """Says which model is exported, if that is not the final one."""
     samples: Sequence[Sample] = ()
@@ -221,7 +234,7 @@ class Account:
     invite_name: str | None = None
     tokens_merged: int = 0
     last_seen_s: float | None = None
-    """Seconds ago."""
+    """The seconds since the member was last seen."""
     is_revoked: bool = False
 
 
@@ -240,27 +253,27 @@ class Overview:
             optional=True,
         ),
     ] = None
-    """That of the node which `train` runs beside the bootstrap peer."""
+    """The training loss of the node that `train` runs beside the bootstrap peer."""
     training_curve: Sequence[tuple[int, float]] = ()
-    """(tokens merged, its mean training loss since the point before)."""
+    """The points (tokens merged, that node's mean training loss since the previous point)."""
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("run_processed_tokens_per_second", "Speed of all members, prompts included."),
         Figure("Tokens per second", "count", "headline", "of all members", optional=True),
     ] = None
-    """Null in an RL run, and where the members bring their own chats."""
+    """None in an RL run, and if the members bring their own chats."""
     tokens_per_s: Annotated[
         float | None,
         Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
         Figure("Target tokens per second", note="of all members"),
     ] = None
-    """The tokens that the run counts: of chats, only the answers."""
+    """The speed in the tokens that the run counts. In chats, only answers count."""
     speed_up: Annotated[
         float | None,
         Figure("Speed-up", "times", "headline", "expected, over the fastest", optional=True),
     ] = None
     """The same forecast as a member's `plan.speed_up`."""
     accounts: Sequence[Account] = ()
-    """Those with the most tokens merged come first."""
+    """The members' contributions, sorted by tokens merged, the largest first."""
     num_accounts: int = 0
-    """Includes those that are not listed."""
+    """The number of accounts, including those that are not listed."""

@@ -1,4 +1,4 @@
-"""Status sections for learner and rollouts; use them through `view`."""
+"""The status sections about the learner and the rollout worker. Import them from `view`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ from p2pdiloco_daemon.status.states import LearnerState, RolloutState
 from p2pdiloco_daemon.status.tables import DispatchedWorker
 
 EPISODES_MAX = 8
-"""They are part of each status, so are sent once a second."""
+"""The most episodes in the status. It is small because the status is sent once a second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +25,8 @@ class Fit:
 
 @dataclass(kw_only=True)
 class Learner:
+    """The learner's state, speed and losses."""
+
     state: Annotated[LearnerState, Figure("Learner", "text", note="on {device}")] = (
         LearnerState.STARTING
     )
@@ -68,13 +70,14 @@ class Learner:
             unless="learning",
         ),
     ] = None
-    """`tokens_per_s` times the data's tokens for each target token. An RL run has none."""
+    """The speed in all tokens, prompts included, as estimated from `tokens_per_s`. An RL run has
+    none."""
     tokens_per_s: Annotated[
         float | None,
         Metric("tokens_per_second", "Tokens trained on per second."),
         Figure("Target tokens per second", note="{step_s:duration} per step", optional=True),
     ] = None
-    """The tokens that the run counts: of chats, only the answers."""
+    """The speed in the tokens that the run counts. In chats, only answers count."""
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
     loss: Annotated[
         float | None,
@@ -103,14 +106,14 @@ class Learner:
         Metric("compute_queued_seconds_total", "Compute time waiting for a CPU (Linux only)."),
     ] = 0.0
     stall_s: Annotated[float, Metric("stall_seconds_total", "Time between inner steps.")] = 0.0
-    """Covers installs, snapshots, messages and checkpoints, but not evaluations."""
+    """It covers installs, snapshots, messages and checkpoints, but not evaluations."""
     stall_queued_s: Annotated[
         float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
     ] = 0.0
     evaluation_s: Annotated[
         float, Metric("learner_evaluation_seconds_total", "Time spent on evaluating any model.")
     ] = 0.0
-    """Outside of `compute_s`, `stall_s` and `evaluation_s`, the learner was waiting."""
+    """Any time that is not in `compute_s`, `stall_s` or `evaluation_s` was spent waiting."""
     restarts: Annotated[
         int, Metric("learner_restarts_total", "Restarts of a dead learner."), Figure("Restarts")
     ] = 0
@@ -119,8 +122,10 @@ class Learner:
 
 @dataclass(kw_only=True)
 class Learning:
-    """Results of training on rollouts; present only in an RL run. On the bootstrap peer they are
-    those of all members."""
+    """The results of training on rollouts, which only an RL run has.
+
+    On the bootstrap peer, they are the results of all members.
+    """
 
     step: int | None = None
     """The step of the last processed share."""
@@ -163,7 +168,8 @@ class Learning:
         int, Metric("steps_without_gradient", "Steps in a row that had nothing to learn from.")
     ] = 0
     curves: Mapping[str, Sequence[tuple[int, float]]] = field(default_factory=dict)
-    """(step, value) of the scores and the three figures after them, by TensorBoard's tags."""
+    """The curves of `scores`, `answer_tokens`, `cut_share` and `alike_share`. Their keys are the
+    tags in TensorBoard, and their points are (step, value)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,19 +179,21 @@ class Dispatching:
     step: int | None = None
     """None while another node dispatches."""
     phase: str = "waiting"
-    """"waiting", "rolling out" or "sharing"."""
+    """One of "waiting", "rolling out" and "sharing"."""
     trajectories: Mapping[str, int] = field(default_factory=dict)
     """Trajectories by stage: "waiting", "generating", "acting", "ended", "given up"."""
     groups_waiting: int = 0
-    """Groups that no learner has taken yet."""
+    """The number of groups that no learner has taken yet."""
     workers: Sequence[DispatchedWorker] = ()
     """Sorted by contribution, largest first."""
 
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """The text that this node generates for others; None for a node that generates none. The
-    bootstrap peer of `train` repeats that of its own node."""
+    """The state and the totals of the rollout worker, on a node that generates text.
+
+    The bootstrap peer of `train` shows those of the node beside it.
+    """
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[
@@ -222,8 +230,10 @@ class Rollouts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
+    """One prompt and its answer within an `Episode`."""
+
     number: int
-    """From 0. The middle turns of a long episode are left out."""
+    """The turn's number, from 0. The middle turns of a long episode are left out."""
     prompt: str
     """The text that the policy has read since its last answer. Long texts lose their middle."""
     answer: str
@@ -231,6 +241,8 @@ class Turn:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Episode:
+    """One played trajectory of an RL run, as an example for the page."""
+
     step: int
     trajectory: int
     reward: float | None
@@ -243,12 +255,12 @@ class Episode:
 class ExpertLayer:
     name: str
     shares: Sequence[float]
-    """Each expert's share of the router's choices, to three digits. Only an idle one has 0."""
+    """Each expert's share of the router's choices, to three digits. Only an idle expert has 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Experts:
-    """The routing in this learner's recent steps."""
+    """How evenly a mixture of experts has routed the tokens of this learner's recent steps."""
 
     imbalance: Annotated[
         float,
@@ -265,13 +277,16 @@ class Experts:
     step: int
     layers: Sequence[ExpertLayer]
     num_layers: int
-    """Includes those that are not listed, in a model with very many experts."""
+    """The number of layers, including those that are not listed in a model with many experts."""
 
     @classmethod
     def of(
         cls, counts: Mapping[str, Sequence[int]], num_layers: int, step: int, steps: int
     ) -> Self:
-        """Builds the section. It needs at least one layer, and a token in each."""
+        """Builds the section from each layer's token counts by expert.
+
+        There must be at least one layer, and each layer must have a token.
+        """
         rows = counts.values()
         return cls(
             imbalance=max(max(row) * len(row) / sum(row) for row in rows),

@@ -16,12 +16,14 @@ _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may di
 
 
 def starting(facts: Facts) -> Finding | None:
+    """Reports a node that has no core yet, with the stage of its start."""
     if facts.condition:
         return None
     return Finding.of(*(facts.stage or (Cause.STARTING, facts.starting)))
 
 
 def going_back(facts: Facts) -> Finding | None:
+    """Reports a node that has yet to get the state of the owner's rollback."""
     if facts.going_back_to is None:
         return None
     return Finding.of(
@@ -36,6 +38,7 @@ def awaiting_start(facts: Facts) -> Finding | None:
 
 
 def without_training(facts: Facts) -> Finding | None:
+    """Reports a node that is fetching the model, finishing, settling, or only following."""
     stopped = "Training has stopped, as asked; "
     if facts.is_settled:
         return Finding.of(Cause.SETTLED, f"{stopped}everything that was merged has arrived.")
@@ -56,6 +59,7 @@ def without_training(facts: Facts) -> Finding | None:
 
 
 def cut_off(facts: Facts) -> Finding | None:
+    """Reports a node that has paused its learner, because it has lost all other members."""
     if facts.condition is not Condition.ISOLATED or facts.stops_in_s != 0:
         return None
     why, remedy = ("", "") if connection(facts) else _why_out_of_reach(facts)
@@ -65,6 +69,7 @@ def cut_off(facts: Facts) -> Finding | None:
 
 
 def waiting_for_learner(facts: Facts) -> Finding | None:
+    """Reports a learner that is starting, or a script that is missing or takes no steps."""
     verb = "continues" if facts.num_ready == 1 else "continue"
     meanwhile = f"{plural(facts.num_ready, 'other node')} {verb} meanwhile."
     others = meanwhile if facts.num_ready and not facts.awaited else ""
@@ -90,6 +95,7 @@ def waiting_for_learner(facts: Facts) -> Finding | None:
 
 
 def isolated(facts: Facts) -> Finding | None:
+    """Reports a node that should reach others but cannot, unless another rule explains that."""
     if facts.condition is not Condition.ISOLATED or facts.num_unready or connection(facts):
         return None
     if cut_off(facts):
@@ -109,6 +115,7 @@ def isolated(facts: Facts) -> Finding | None:
 
 
 def training(facts: Facts) -> Finding:
+    """Reports a node that trains, with others or alone. It applies always, as the last resort."""
     if facts.condition is not Condition.ISOLATED:
         return Finding.of(Cause.TRAINING, facts.activity)
     locally = f"Training locally, {facts.activity_alone}."
@@ -123,7 +130,7 @@ def training(facts: Facts) -> Finding:
 
 
 def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
-    """Returns the cause, as far as the node knows it, and what to do."""
+    """Returns why no other node can be reached, as far as this node knows, and what to do."""
     if (reason := facts.isolation_reason) is None:
         names = facts.silent_names
         silence = f"Nothing arrives from {name_list(names)}." if names else ""

@@ -7,10 +7,11 @@ from p2pdiloco_daemon.status.rules.wording import as_sentence
 from p2pdiloco_daemon.system.processes.death import Death
 
 REASON_CHARACTERS_MAX = 400
-"""The most that is shown of a child's stderr. `last_error` in the status has all of it."""
+"""The most characters that are shown of a child's stderr. The status has all in `last_error`."""
 
 
 def disk(facts: Facts) -> Finding | None:
+    """Reports a disk that is full, or that fails for another reason."""
     meanwhile = "The node continues in memory, and" if facts.condition else "The node"
     if facts.is_disk_full or facts.file_lacks_room:
         error = facts.disk_error if facts.is_disk_full else facts.file_problem
@@ -77,6 +78,7 @@ def gpu_unused(facts: Facts) -> Finding | None:
 
 
 def _error_summary(death: Death) -> str:
+    """Returns the summary of a child's death as a sentence of bounded length."""
     words = death.summary
     if len(words) > REASON_CHARACTERS_MAX:
         return f"{words[:REASON_CHARACTERS_MAX]}…"

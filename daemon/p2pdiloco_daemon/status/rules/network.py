@@ -20,6 +20,7 @@ def key_in_use(facts: Facts) -> Finding | None:
 
 
 def connection(facts: Facts) -> Finding | None:
+    """Reports that p2pd is down, or that the members refuse this node's certificate."""
     if facts.network_problem:
         return Finding.of(
             Cause.NETWORK_DOWN,
@@ -68,6 +69,7 @@ def slow_uplink(facts: Facts) -> Finding | None:
 
 
 def relayed(facts: Facts) -> Finding | None:
+    """Reports a node whose tunnels all lead through a free relay."""
     if facts.why_stays_relayed is None:
         return None
     return Finding.of(

@@ -7,7 +7,7 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import as_sentence
 
 UNLEARNT_STEPS = 5
-"""After so many RL steps in a row without a gradient, the owner is told."""
+"""The owner is told after this many consecutive RL steps without a gradient."""
 
 
 def faulty(facts: Facts) -> Finding | None:
@@ -30,6 +30,7 @@ def loss_jumped(facts: Facts) -> Finding | None:
 
 
 def work_refused(facts: Facts) -> Finding | None:
+    """Reports that this node has refused another member's unwitnessed work."""
     if not facts.why_work_is_refused:
         return None
     return Finding.of(
@@ -42,6 +43,7 @@ def work_refused(facts: Facts) -> Finding | None:
 
 
 def step_overdue(facts: Facts) -> Finding | None:
+    """Reports an RL step that takes much longer than the earlier ones."""
     is_followed = facts.condition is Condition.FOLLOWING and facts.num_ready
     if not (facts.is_step_overdue and (is_followed or facts.should_train)):
         return None
@@ -54,6 +56,7 @@ def step_overdue(facts: Facts) -> Finding | None:
 
 
 def not_learning(facts: Facts) -> Finding | None:
+    """Reports an RL run whose recent steps had no gradient, with the likeliest reason."""
     if (last := facts.learning) is None or last.steps_unlearnt < UNLEARNT_STEPS:
         return None
     if last.reward is None:
@@ -78,6 +81,7 @@ def not_learning(facts: Facts) -> Finding | None:
 
 
 def little_gain(facts: Facts) -> Finding | None:
+    """Reports a swarm that, by estimate, is unlikely to beat its fastest member alone."""
     if not facts.poor_gain or facts.condition not in (Condition.TRAINING, Condition.FOLLOWING):
         return None
     is_dominated = facts.poor_gain.is_dominated

@@ -9,6 +9,7 @@ from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES
 
 
 def finished(facts: Facts) -> Finding | None:
+    """Reports the end of the run, with a warning if the model is unconfirmed or not saved."""
     if facts.condition is not Condition.FINISHED:
         return None
     detail = ONLY_SERVES if facts.only_serves else ""

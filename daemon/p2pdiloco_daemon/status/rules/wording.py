@@ -6,6 +6,6 @@ ONLY_SERVES = "This node no longer trains. It serves its model until the owner h
 
 
 def as_sentence(text: str) -> str:
-    """Returns the text as a sentence. Peers get their short ids, as everywhere on the page."""
+    """Capitalizes the text, ends it with a full stop, and shortens the peer ids in it."""
     text = re.sub(r"(?<![\w/])12D3KooW\w{36}(\w{8})\b", r"…\1", text)
     return f"{text[0].upper()}{text[1:].rstrip('.')}." if text else ""
