@@ -1,4 +1,4 @@
-"""Partial downloads of states, which survive failed fetches and restarts."""
+"""Keeps the partial downloads of states, so that a failed fetch or a restart can resume them."""
 
 import asyncio
 import weakref
@@ -15,8 +15,9 @@ from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo
 from p2pdiloco_daemon.storage.scratch import Scratch, is_large
 
 STATE_CHUNKS_IN_FLIGHT_MAX = 8
-"""The limit for all downloads of states together. Merges have their own: in one queue, each would
-wait for two dozen chunks, 40 s at 5 Mbit/s, and the other fragments would fall behind."""
+"""The most chunks in flight for all downloads of states together. Merges have a separate limit. In
+a shared queue, each merge would wait behind two dozen chunks, which take 40 s at 5 Mbit/s, and the
+other fragments would fall behind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,13 +43,16 @@ class PartialDownloads:
         self._donor_slots = DonorSlots()
 
     async def download(self, fragment: int, part: PartInfo, num_zeros: int = 0) -> Download:
-        """Returns the download buffer of a state, with the chunks that arrived earlier."""
+        """Returns the download of a state, filled with the chunks that have arrived earlier.
+
+        The state's last `num_zeros` bytes are known to be zero.
+        """
         known = self._arriving.get(fragment)
         if known and known.part == part:
             return known.body
         body = await self._empty(part.num_bytes, num_zeros)
         body.slots, body.donor_slots = self._slots, self._donor_slots
-        if body.num_chunks > 1:  # a single chunk cannot be resumed
+        if body.num_chunks > 1:  # A single chunk cannot be resumed.
             # A reference cycle would keep the state until the garbage collector runs.
             body.on_chunk = partial(self._keep_chunk, fragment, part, weakref.proxy(body))
             wanted = memoryview(body.data)[: body.num_bytes_wanted]
@@ -69,18 +73,23 @@ class PartialDownloads:
             self.drop(fragment)
 
     def begun(self, fragment: int) -> SnapshotInfo | None:
-        """Returns the state that is partly downloaded, if any. Blocks."""
+        """Returns which state of the fragment is partly downloaded, if any is. This blocks."""
         arriving = self._arriving.get(fragment)
         part = arriving.part if arriving else self._files.info(fragment)
         return SnapshotInfo(part.version, part.state_digest) if part else None
 
     async def _empty(self, num_bytes: int, num_zeros: int) -> Download:
+        """Returns a new download. A large one gets its buffer from the scratch files."""
         if not is_large(num_bytes):
             return Download(num_bytes, None, num_zeros)
         buffer = await self._disk.run(self._scratch.allocate, num_bytes)
         return Download(num_bytes, buffer.data, num_zeros)
 
     def _open(self, fragment: int, part: PartInfo, buffer: memoryview) -> list[tuple[int, int]]:
+        """Reads the saved chunks of this state into `buffer`, and returns their offsets and sizes.
+
+        If the files are of another state, they are started afresh.
+        """
         with logging_store_errors():
             if self._files.info(fragment) == part:
                 return self._files.read(fragment, part, buffer)
@@ -88,6 +97,7 @@ class PartialDownloads:
         return []
 
     def _keep_chunk(self, fragment: int, part: PartInfo, body: Download, chunk: int) -> None:
+        """Queues a chunk for saving. If the disk is busy, the chunk is not saved."""
         span = body.span(chunk)
         data = memoryview(body.data)[span]
         if not self._disk.is_busy:  # a chunk may be fetched again

@@ -1,10 +1,10 @@
-"""The payloads that this node serves to auditors, stored by digest.
+"""Keeps the payloads that other members need to audit a merge, by their digest.
 
     DIR/fragments/audit/recent/DIGEST          a contribution that this node has made or merged
     DIR/fragments/audit/proofs/RECORD/DIGEST   the payload and the inputs of a false merge
 
-Recent payloads are files only where memory is short. Those are not synced, and are removed at the
-next start. Proofs stay until they are dropped. All calls block.
+Recent payloads stay in memory, unless the node is short of it. Their files are then not synced, and
+are removed at the next start. Proofs stay until they are dropped. All calls block.
 """
 
 import shutil
@@ -18,20 +18,25 @@ from p2pdiloco.protocol.lineage import ROLLBACK_MAX
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 BATCHES_MAX = 3 * ROLLBACK_MAX
-"""Per fragment: for each version that can still be undone, our contribution, our group's and the
-inputs of our merge. Rounds that are reopened again and again push older ones out."""
+"""The most batches that are kept of one fragment. Each version that can still be reverted has up to
+three: our contribution, our group's, and the inputs of our merge. A round that is reopened many
+times pushes older batches out."""
 RECENT_BYTES_MAX = 2 << 30
-"""The most bytes of recent payloads. The oldest are dropped first, and the newest never."""
+"""The most bytes of recent payloads. The oldest batch is dropped first, and the newest never is."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Batch:
+    """The payloads that one call of `keep` has added. `sizes` has their lengths by digest."""
+
     fragment: int
     version: int
     sizes: Mapping[str, int]
 
 
 class AuditFiles:
+    """Stores recent payloads and proofs under `folder`, or with `in_memory` only the proofs."""
+
     def __init__(self, folder: Path, in_memory: bool = False) -> None:
         self._in_memory = in_memory
         self._held: dict[str, Buffer] = {}
@@ -40,7 +45,8 @@ class AuditFiles:
         self._verified: set[Path] = set()
 
     def clean(self, proofs: Collection[str]) -> None:
-        """Removes what an earlier process left, except the proofs of these record digests."""
+        """Removes what an earlier process has left, except the proofs of the records in
+        `proofs`."""
         with disk_access(self._recent):
             _remove(self._recent)
         for folder in self._proofs.glob("*"):
@@ -48,7 +54,8 @@ class AuditFiles:
                 self.drop_proof(folder.name)
 
     def keep(self, fragment: int, version: int, payloads: Mapping[str, Buffer]) -> None:
-        """Adds contributions to that version, by digest, and removes those that are too old."""
+        """Adds contributions to a version, given by their digests, and drops those that are too
+        old."""
         sizes = {digest: len(payload) for digest, payload in payloads.items()}
         with disk_access(self._recent):
             self._make_room(fragment, version, sum(sizes.values()))
@@ -61,6 +68,7 @@ class AuditFiles:
                 _write_once(self._recent / digest, payload)
 
     def keep_proof(self, record_digest: str, payloads: Mapping[str, Buffer]) -> None:
+        """Saves the payloads that prove a merge record false. Raises StoreError."""
         folder = self._proofs / record_digest
         with disk_access(folder):
             folder.mkdir(parents=True, exist_ok=True)
@@ -74,8 +82,10 @@ class AuditFiles:
             _remove(folder)
 
     def find(self, digest: str) -> Path | Buffer | None:
-        """Returns a payload or its path. A proof may be old, so it is verified before it is first
-        served."""
+        """Returns a payload, or the path of its file, or None.
+
+        A proof's file may be old, so it is verified before it is first served.
+        """
         if digest in self._held:
             return self._held[digest]
         if (recent := self._recent / digest).is_file():
@@ -87,10 +97,12 @@ class AuditFiles:
         return None
 
     def read(self, digest: str) -> Buffer | None:
+        """Returns the bytes of a payload, or None if it is missing or damaged."""
         found = self.find(digest)
         return _read(found) if isinstance(found, Path) else found
 
     def _make_room(self, fragment: int, version: int, num_bytes: int) -> None:
+        """Drops old batches, so that a new one of `num_bytes` stays within both limits."""
         own = [b for b in self._batches if b.fragment == fragment]
         young = [b for b in own if b.version > version - ROLLBACK_MAX][1 - BATCHES_MAX :]
         kept = [b for b in self._batches if b.fragment != fragment or b in young]
@@ -108,7 +120,7 @@ def _digests(batches: Collection[_Batch]) -> set[str]:
 
 
 def _write_once(path: Path, payload: Buffer) -> None:
-    """Writes a file unless it exists: an existing one may be on its way to an auditor."""
+    """Writes a file unless it exists. An existing file may be in the middle of being sent."""
     if not path.exists():
         try:
             path.write_bytes(payload)
@@ -118,6 +130,7 @@ def _write_once(path: Path, payload: Buffer) -> None:
 
 
 def _read(path: Path) -> bytes | None:
+    """Returns a file's content, or None with a warning unless its digest equals its name."""
     payload = read_small(path)
     if payload is not None and payload_digest(payload) != path.name:
         warn_skipped(path, "is damaged: its digest does not match")

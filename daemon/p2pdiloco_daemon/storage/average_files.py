@@ -1,7 +1,7 @@
-"""The running average of a fragment's anchors, as a sealed file.
+"""Stores the running average of each fragment's anchors, as a sealed file (see `files.py`).
 
-It is DIR/fragments/P/average. Large ones pass through scratch files, piece by piece. All calls
-block.
+The file is DIR/fragments/P/average. A large average passes through scratch files, piece by piece.
+All calls block.
 """
 
 import hashlib
@@ -29,6 +29,8 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 
 @dataclass(frozen=True, slots=True)
 class Label:
+    """What is stored about an average beside its values."""
+
     average: Average
     tokens: int
     """The run's merged tokens when the file was written."""
@@ -36,6 +38,8 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class Averaged:
+    """An average's values, with the description of what it covers."""
+
     average: Average
     values: Vector
 
@@ -50,23 +54,29 @@ class AverageFiles:
         self._directory, self._scratch = directory, scratch
 
     def label(self, fragment: int) -> Label | None:
+        """Returns the label of the saved average without reading its values, or None."""
         entry = self._entry(fragment)
         return _LABEL.validate_json(entry.record) if entry else None
 
     def read(self, fragment: int) -> Averaged | None:
+        """Returns the saved average, or None if it is missing or damaged."""
         while entry := self._entry(fragment):
             body = read_large_body(entry, self._scratch)
             if body and len(body) == entry.body_bytes:
                 values = np.frombuffer(body, np.float32)
                 if digest_of(values) == entry.digest:
                     return Averaged(_LABEL.validate_json(entry.record).average, values)
-            if self._entry(fragment) == entry:  # else a running node has just replaced it
+            # Otherwise a running node has just replaced the file, so it is read again.
+            if self._entry(fragment) == entry:
                 warn_skipped(entry.path, "is damaged: its digest does not match")
                 break
         return None
 
     def write(self, fragment: int, label: Label, values: Vector, digest: str) -> None:
-        """Saves an average. Raises StoreError if the disk fails, and keeps the earlier one."""
+        """Saves an average.
+
+        If the disk fails, it raises StoreError and the earlier average stays.
+        """
         body = [values.data.cast("B")]
         head = seal(fragment, 0, _LABEL.dump_json(label), body, digest)
         write_whole(self._path(fragment), head, body)
@@ -88,7 +98,10 @@ class AverageFiles:
 def with_newest(
     before: Averaged | None, position: Position, anchor: Vector, scratch: Scratch
 ) -> Averaged:
-    """Adds the anchor at `position`. An average that does not lead there is replaced by it."""
+    """Returns the average `before`, with the anchor at `position` added.
+
+    If that anchor does not continue the average, it becomes the new average.
+    """
     if before is None:
         return Averaged(Average.of(position), anchor)
     average, share = before.average.followed_by(position)

@@ -1,4 +1,4 @@
-"""A whole model with the records that vouch for it."""
+"""A checkpoint: the states of all fragments, with the merge records that vouch for them."""
 
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -20,7 +20,10 @@ class NodeContent:
         return self._signed_spec
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None:
-        """Returns the records after `since`, and those that verify the newest snapshot on offer."""
+        """Returns the records after version `since`, and the snapshots on offer.
+
+        Earlier records are added if they are needed to verify the newest snapshot.
+        """
         if not self._knows(fragment):
             return None
         snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
@@ -50,7 +53,8 @@ class NodeContent:
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:
-        """Serves our contribution, or our group's, only to the peer that requested it."""
+        """Returns our contribution to a round, or our group's, if `peer` is the one to collect
+        it."""
         if not self._knows(fragment):
             return None
         register, kept = self._node.state.registers[fragment], None
@@ -62,4 +66,5 @@ class NodeContent:
         return Contribution(kept.steps, kept.tokens, kept.payload) if kept else None
 
     def _knows(self, fragment: int) -> bool:
+        """Returns whether a fragment index from a peer is in range."""
         return fragment < len(self._node.state.registers)

@@ -1,4 +1,8 @@
-"""The default directories and port, and notes of which nodes and bootstrap peers were started."""
+"""The default directories and port, and the notes by which commands find this machine's runs.
+
+The notes say which node was joined last, and where bootstrap peers were started. In the names here,
+`first_peer` means the bootstrap peer.
+"""
 
 import json
 import logging
@@ -18,12 +22,12 @@ STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
 
 OWNERS_MARKER = ".p2pdiloco-train"
-"""An empty file in the directory of the node that `train` runs."""
+"""An empty file that marks the directory of the owner's own node, which `train` runs."""
 
 _LAST_NODE_FILE = "last-node.json"
 _LAST_FIRST_PEER_FILE = "last-first-peer"
 _FIRST_PEERS_FILE = "first-peers"
-"""The directories of the bootstrap peers before the last, each ended by a zero byte."""
+"""The file that lists the directories of earlier bootstrap peers, each ended by a zero byte."""
 
 logger = logging.getLogger(__name__)
 
@@ -31,15 +35,14 @@ logger = logging.getLogger(__name__)
 def directory_path(text: str) -> Path:
     """Parses a directory option and expands its tilde.
 
-    A shell does not expand that of `--dir=~/x`, or one in quotes.
-
-    Version 0.1.0 took it for a folder's name, and what it has made there is still found.
+    A shell does not expand the tilde in `--dir=~/x`, or in quotes. Version 0.1.0 took such a tilde
+    for the name of a folder, so a path that exists literally is left as it is.
     """
     return Path(text if os.path.lexists(text) else os.path.expanduser(text))
 
 
 def data_directory() -> Path:
-    """Returns the platform's data directory, unless that of version 0.1.0 exists.
+    """Returns the platform's data directory, or the one of version 0.1.0 if that exists.
 
     That version ignored XDG_DATA_HOME, and its keys and checkpoints must still be found.
     """
@@ -55,7 +58,7 @@ def data_directory() -> Path:
 
 
 def node_directory(run_id: str) -> Path:
-    """Names a node's directory after the run id, because run names are not unique."""
+    """Returns a node's default directory. It is named after the run id, as names are not unique."""
     return data_directory() / "nodes" / run_id[:16]
 
 
@@ -66,6 +69,7 @@ def node_directories(run_id: str) -> Iterator[Path]:
 
 
 def used_node_directories(run_id: str) -> list[Path]:
+    """Returns those of the run's `node_directories` that exist."""
     first = node_directory(run_id)
     with suppress(OSError):
         return sorted([*first.parent.glob(first.name), *first.parent.glob(f"{first.name}-[0-9]*")])
@@ -73,11 +77,12 @@ def used_node_directories(run_id: str) -> list[Path]:
 
 
 def is_owners(directory: Path) -> bool:
+    """Returns whether `train` has reserved the directory for the owner's node."""
     return os.path.exists(directory / OWNERS_MARKER)
 
 
 def owners_node(run_id: str) -> Path | None:
-    """Returns the directory that `train` has reserved, if it has run here."""
+    """Returns the directory that `train` has reserved for this run, if it has run here."""
     return next(filter(is_owners, used_node_directories(run_id)), None)
 
 
@@ -122,7 +127,7 @@ def last_node() -> Path:
 
 
 def remember_first_peer(directory: Path) -> None:
-    """Lets the commands find that directory, also once other bootstrap peers were started."""
+    """Notes a bootstrap peer's directory, so that commands find it. Earlier ones stay known."""
     try:
         data_directory().mkdir(parents=True, exist_ok=True)
         if (before := last_first_peer()) and before not in _earlier_first_peers():
@@ -134,6 +139,7 @@ def remember_first_peer(directory: Path) -> None:
 
 
 def last_first_peer() -> Path | None:
+    """Returns the directory of the bootstrap peer that was started last, if it still exists."""
     try:
         directory = Path(os.fsdecode((data_directory() / _LAST_FIRST_PEER_FILE).read_bytes()))
     except OSError:
@@ -142,9 +148,9 @@ def last_first_peer() -> Path | None:
 
 
 def known_directories() -> dict[Path, float]:
-    """Returns those of nodes and bootstrap peers, each with the time of its last start.
+    """Returns the directories of nodes and bootstrap peers, each with the time of its last start.
 
-    A node that was started with --dir is not known.
+    A node that was started with --dir is not among them.
     """
     data, noted = data_directory(), {}
     with suppress(UserError):
@@ -169,7 +175,10 @@ def _earlier_first_peers() -> list[Path]:
 
 
 def _started_at(directory: Path) -> float:
-    """Each start writes the options. Before they were kept, only the lock tells."""
+    """Returns the time of the last start, when the options file was written.
+
+    Releases that kept no options left only the lock to go by.
+    """
     return _modified_at(directory / OPTIONS_FILE) or _modified_at(directory / "lock")
 
 

@@ -1,7 +1,8 @@
 """Runs all blocking file access in one thread, in order, and defers writes that are over budget.
 
-Nobody waits for a `save`. If it fails, training continues and the status page shows the error until
-the same item is saved.
+Nobody waits for a `save`. If it fails, training continues, and the status page shows the error
+until the same *item* is saved successfully. An item is what the argument `what` names, such as the
+log of one fragment.
 """
 
 import asyncio
@@ -19,18 +20,20 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 WRITES_WAITING_MAX = 64
-"""Saves that may wait for the disk; more are skipped, and a later snapshot makes up for them."""
+"""The most saves that may wait for the disk. Further ones are skipped, and a later snapshot makes
+up for them."""
 DISK_PATIENCE_S = 1.0
-"""A merge that takes longer to write is announced before it is on disk, because a node that is
-silent for three seconds counts as dead."""
+"""The longest wait for a merge to be written before it is announced anyway. It is short because a
+node that is silent for three seconds counts as dead."""
 
 SLOW = "slow disk"
+"""The item under which a slow disk is reported."""
 
 logger = logging.getLogger(__name__)
 
 
 class DiskQueue:
-    """The queue of file operations. `disk` has one thread, and the caller shuts it down."""
+    """The queue of file operations. `disk` must have one thread, and the caller shuts it down."""
 
     def __init__(
         self, disk: ThreadPoolExecutor, keeps_budget: bool, write_limit: int | None, clock: Clock
@@ -41,7 +44,8 @@ class DiskQueue:
         self.deferred_writes: dict[str, Callable[[], None]] = {}
         """The newest write of each item that is over budget."""
         self.saved_at: float | None = None
-        """When a save last succeeded while none was failing. A small file may fit a full disk."""
+        """When a save last succeeded while no other was failing. One success alone proves little,
+        because a small file may still fit on a full disk."""
         self.has_failed = False
         """Whether any save has failed or was skipped. The disk thread may read it."""
         self._budgets: dict[str, tuple[TokenBucket, int]] = {}
@@ -67,18 +71,21 @@ class DiskQueue:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the queue is half full, so that data that can be fetched again is not saved."""
+        """Whether the queue is half full. Data that can be fetched again is then not saved."""
         return self._num_waiting >= WRITES_WAITING_MAX // 2
 
     async def run(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Runs file access in the disk thread, after all that is queued."""
+        """Runs `call` in the disk thread, after all that is queued, and returns its result."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._disk, lambda: call(*args, **kwargs))
 
     def save(
         self, what: str, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs
     ) -> Future[None] | None:
-        """Queues a write, whose failure goes to `error`. Returns None if the queue is full."""
+        """Queues a write of the item `what`, or returns None if the queue is full.
+
+        A failure is not raised, but shown in `error`.
+        """
         if self._num_waiting >= WRITES_WAITING_MAX:
             reason = f"the disk is too slow: {self._num_waiting} writes are waiting"
             self._errors[what] = SaveFailure(reason)
@@ -89,7 +96,7 @@ class DiskQueue:
         return self._disk.submit(self._write, loop, what, lambda: call(*args, **kwargs))
 
     def run_last(self, call: Callable[[], None]) -> None:
-        """Queues a call behind all writes, also if the queue is full. Nobody waits for it."""
+        """Queues a call behind all writes, even if the queue is full. Nobody waits for it."""
         self._num_waiting += 1
         self._disk.submit(self._write, asyncio.get_running_loop(), "last state", call)
 
@@ -105,7 +112,8 @@ class DiskQueue:
         return is_allowed
 
     def defer(self, what: str, write: Callable[[], None]) -> None:
-        """Makes this the write that `save_deferred` queues for an item."""
+        """Keeps `write` for a later `save_deferred`, in place of the item's earlier deferred
+        write."""
         self.deferred_writes[what] = write
 
     def cancel(self, what: str) -> Callable[[], None] | None:
@@ -113,11 +121,14 @@ class DiskQueue:
         return self.deferred_writes.pop(what, None)
 
     async def write_or_defer(self, what: str, write: Callable[[], None], is_forced: bool) -> None:
-        """Writes an item now if its budget allows. If that fails, an earlier write stays due."""
+        """Writes an item now if its budget allows that, and otherwise defers the write.
+
+        If the write fails, StoreError is raised and an earlier deferred write stays due.
+        """
         if not self.try_spend(what, is_forced or not self.keeps_budget):
             self.defer(what, write)
             return
-        earlier = self.cancel(what)  # or it could overwrite this one
+        earlier = self.cancel(what)  # It could otherwise overwrite this newer one.
         try:
             await self.run(write)
         except StoreError:
@@ -132,7 +143,7 @@ class DiskQueue:
                 self.save(what, self.deferred_writes.pop(what))
 
     async def write_now(self, what: str) -> None:
-        """Makes an item's deferred write, if it has one, outside the budget."""
+        """Carries out an item's deferred write, if it has one, regardless of the budget."""
         if write := self.cancel(what):
             await self.run(write)
 
@@ -150,12 +161,13 @@ class DiskQueue:
             )
 
     def _write(self, loop: asyncio.AbstractEventLoop, what: str, call: Callable[[], None]) -> None:
+        """Carries out a save in the disk thread, and reports its outcome to the event loop."""
         error = None
         try:
             call()
         except StoreError as refused:
             error = SaveFailure(str(refused), is_disk_full(refused))
-        except Exception as bug:  # nobody awaits a save, so it must be told here
+        except Exception as bug:  # Nobody awaits a save, so a bug must be logged here.
             logger.exception("the %s could not be saved", what)
             error = SaveFailure(f"{type(bug).__name__}: {bug}", is_disk_full(bug))
         if error:
@@ -163,6 +175,7 @@ class DiskQueue:
         loop.call_soon_threadsafe(self._written, loop.time(), what, error)
 
     def _written(self, now: float, what: str, error: SaveFailure | None) -> None:
+        """Records the outcome of a save, on the event loop."""
         self._num_waiting -= 1
         if not self._num_waiting:
             self._is_slow = False
@@ -172,6 +185,7 @@ class DiskQueue:
             if not self._errors:
                 self.saved_at = now
             return
-        if what not in self._errors:  # once per outage, although each error names another file
+        # Warn once per outage, although each error names another file.
+        if what not in self._errors:
             logger.warning("%s", error.reason)
         self._errors[what] = error

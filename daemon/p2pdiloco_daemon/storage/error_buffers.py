@@ -1,9 +1,9 @@
-"""Error feedback for sparse payloads: progress that no merge has taken yet.
+"""Error feedback for sparse payloads, which keeps the progress that no merge has taken yet.
 
-Preparing a contribution never changes a buffer. It makes an offer, which replaces the buffer only
-when a record names it. Whenever it is unclear what was merged, the buffer restarts from zero: that
-loses a little, whereas a wrong guess would apply something twice. For the same reason nothing here
-outlives the daemon.
+Preparing a contribution never changes a buffer. It makes an *offer*, whose remainder replaces the
+buffer only when a merge record names that offer. Whenever it is unclear what was merged, the buffer
+restarts from zero. That loses a little, whereas a wrong guess would apply something twice. For the
+same reason, the buffers are never saved.
 """
 
 from collections.abc import Iterator
@@ -21,26 +21,29 @@ from p2pdiloco.optim.replica import DENSE_WIRE, SparseGradient
 from p2pdiloco.protocol.ids import RoundId
 
 OFFERS_KEPT = 2
-"""Offers for one version that are kept, at 4 bytes per parameter each. A synchronizer that was
-replaced may still commit the one before the newest."""
+"""The number of offers for one version that are kept, at 4 bytes per parameter each. Two are needed
+because a replaced synchronizer may still commit the offer before the newest."""
 
 OFFERS_NAMED_MAX = 256
-"""The most offers for one version that are tracked. Later ones reset the buffer if merged."""
+"""The most offers for one version whose names are tracked. If a later offer is merged, the buffer
+is reset."""
 
 OfferName: TypeAlias = tuple[RoundId, int]
-"""A round and our tokens in it, by which a record names an offer."""
+"""How a merge record identifies an offer: by its round, and by our tokens in that round."""
 
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """The part of an offer that a merge left unapplied. It is computed as it is read, so a commit
-    costs nothing."""
+    """The part of an offer that a merge has left unapplied.
+
+    It is computed when it is read, so a commit costs nothing.
+    """
 
     offer: SparseGradient
     merge: Buffer
 
     def __iter__(self) -> Iterator[Vector]:
-        """Yields the codec's pieces. This belongs in the worker thread."""
+        """Yields the remainder in the codec's pieces. Call it in the worker thread."""
         candidate = self.offer.candidate
         sent, merged = (
             EncodedVector(each, candidate.size, _wire_of(each)).pieces()
@@ -52,35 +55,42 @@ class Remainder:
 
 @dataclass(frozen=True, slots=True)
 class Lookahead:
-    """A learner's offset from the anchor, in pieces: a share of the step that is still unsent."""
+    """The offset from the anchor at which a learner continues, which is a share of the unsent
+    error.
+
+    Iterating yields it in pieces.
+    """
 
     error: Remainder
     share: float
 
     def __iter__(self) -> Iterator[Vector]:
         for piece in self.error:
-            is_sound = np.isfinite(piece).all()  # a damaged piece counts as zero when encoding too
+            is_sound = np.isfinite(piece).all()  # The encoder, too, counts a damaged piece as zero.
             yield piece * np.float32(-self.share) if is_sound else np.zeros_like(piece)
 
 
 @dataclass(slots=True)
 class ErrorBuffer:
-    """A fragment's buffer at one state, and the offers made from it. Used on the event loop."""
+    """A fragment's error buffer at one state, and the offers that were made from it.
+
+    Only the event loop uses it.
+    """
 
     error: Remainder | None = None
-    """None stands for zero."""
+    """The unsent error. None stands for zero."""
     lookahead: float = 0.0
     """The share of the error that the learner is given with the state."""
     _offers: dict[OfferName, SparseGradient] = field(default_factory=dict)
     _named: set[OfferName] = field(default_factory=set)
 
     def offer(self, round_id: RoundId, tokens: int, gradient: SparseGradient) -> None:
-        """Remembers a contribution before anybody can pull it."""
+        """Remembers a contribution. Call it before any peer can pull that contribution."""
         name = round_id, tokens
         earlier = self._offers.pop(name, None)
         is_repeated = earlier is not None and earlier.payload == gradient.payload
         is_new = name not in self._named and len(self._named) < OFFERS_NAMED_MAX
-        if is_new or is_repeated:  # otherwise a record could mean either of two payloads
+        if is_new or is_repeated:  # Otherwise a record could mean either of two payloads.
             self._named.add(name)
             self._offers[name] = gradient
         if len(self._offers) > OFFERS_KEPT:
@@ -89,12 +99,17 @@ class ErrorBuffer:
     def after(
         self, round_id: RoundId, tokens: int, merge: Buffer, lookahead: float
     ) -> "ErrorBuffer":
-        """Returns the buffer after the merge of that round, which took `tokens` of ours."""
+        """Returns the buffer that follows the merge of a round.
+
+        `tokens` is the number of our tokens in that merge, and 0 if it has none of our work.
+        """
         if not tokens:
             return ErrorBuffer(self.error, self.lookahead)
         offer = self._offers.get((round_id, tokens))
         if offer is None or "sparse" not in (_wire_of(offer.payload), _wire_of(merge)):
-            return ErrorBuffer(None, lookahead)  # Mere rounding would make a zero step look real.
+            # Between dense payloads the error is mere rounding, which would make a zero step look
+            # real.
+            return ErrorBuffer(None, lookahead)
         return ErrorBuffer(Remainder(offer, merge), lookahead)
 
 

@@ -1,8 +1,9 @@
-"""Pins the current model during a check of unwitnessed work, or a change of lineage.
+"""Keeps the current model as a fallback, during a trial or a change of lineage.
 
-The fallback is a second store, in DIR/fragments/fallback. Its files are hard links to the log's, so
-it costs no write. A state that the log has not reached stays in memory. The folder appears and
-vanishes by a rename, and a `Store` that finds it starts from it. All calls block.
+The fallback is a second store, in DIR/fragments/fallback. Its files are hard links to those of the
+log, so keeping it costs no write. A state that the log has not reached yet stays in memory. The
+folder is created and removed by a rename, and a `Store` that finds it at its start restores the log
+from it. All calls block.
 """
 
 import shutil
@@ -19,14 +20,20 @@ from p2pdiloco_daemon.storage.store import FALLBACK, UNFINISHED_FALLBACK, Store
 
 
 class Fallback:
+    """The model to which this node can revert. There is at most one."""
+
     def __init__(self, store: Store, log: LineageLog, num_fragments: int) -> None:
         self._store, self._log, self._num_fragments = store, log, num_fragments
         self._kept: Store | None = None
         self._records: dict[int, tuple[Record, ...]] = {}
         self._unwritten: dict[int, FragmentCheckpoint] = {}
+        """By fragment, the states of the fallback that are only in memory."""
 
     def keep(self, model: Checkpoint) -> None:
-        """Replaces the fallback. Raises StoreError or StateDamagedError, and then there is none."""
+        """Replaces the fallback by `model`.
+
+        If that raises StoreError or StateDamagedError, there is no fallback afterwards.
+        """
         self.drop()
         unfinished, folder = (self._store.directory / f for f in (UNFINISHED_FALLBACK, FALLBACK))
         try:
@@ -46,7 +53,10 @@ class Fallback:
         return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
 
     def _pin(self, held: FragmentCheckpoint, kept: Store) -> bool:
-        """Links the log into `kept`, and returns whether it reaches the state."""
+        """Links a fragment's log into `kept`, and returns whether that log reaches the held state.
+
+        If no snapshot could be linked, the state is written instead.
+        """
         p = held.state.fragment
         self._store.link_log(p, _packed(held), kept)
         if not kept.snapshots(p):
@@ -69,13 +79,16 @@ class Fallback:
             del self._unwritten[p]
 
     def drop(self) -> None:
-        """Removes the fallback. It first replaces each log whose rollback could not be written.
-        Raises StoreError."""
+        """Removes the fallback. Raises StoreError.
+
+        If a fragment was reverted but that could not be written, its log is first restored from the
+        fallback.
+        """
         self._kept, self._records, self._unwritten = None, {}, {}
         self._store.end_fallback(restored=self._log.rolled_back)
 
     def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
-        """Returns the records and snapshots, as a donor would offer them."""
+        """Returns the fallback's records and snapshots as a donor would offer them, or None."""
         if self._kept is None or fragment not in self._records:
             return None
         if held := self._unwritten.get(fragment):
@@ -94,4 +107,5 @@ class Fallback:
 
 
 def _packed(held: FragmentCheckpoint) -> dict[int, bytes]:
+    """Returns the packed records by their version."""
     return {record.version: record.pack() for record in held.records}

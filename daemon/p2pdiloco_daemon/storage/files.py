@@ -1,7 +1,8 @@
-"""Atomic writes and checksummed files for a node's directory.
+"""Atomic writes, checksummed files and locks for a node's directory.
 
-A file is written under a temporary name, synced, then renamed. In a sealed file a checksum covers
-header and record, a digest covers the body, and the header fixes the total length.
+A file is written under a temporary name, synced, and then renamed. A *sealed* file has a head and a
+body. The head consists of a header, a checksum and a record. The checksum covers the header and the
+record, and the header has the body's digest and length.
 
 All calls block. Records are opaque bytes here.
 """
@@ -30,21 +31,21 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 logger = logging.getLogger(__name__)
 
 RECORD_BYTES_MAX = 1 << 20
-"""A merge record is a few kilobytes; a header that announces more is damaged."""
+"""The largest record. A merge record has a few kilobytes, so a header that announces more than this
+is damaged."""
 
 _MAGIC = b"PDF1"
 _HEADER = struct.Struct("<4sIQIQ32s")
-"""Magic, fragment, version, bytes of the record, bytes of the body, digest of the body (for a
-snapshot the state digest). A blake2b-256 over header and record follows, then the record, then the
-body.
-"""
+"""The header of a sealed file: magic, fragment, version, length of the record, length of the body,
+and digest of the body. For a snapshot, that digest is the state's. A blake2b-256 checksum of header
+and record follows, then the record, and then the body."""
 _CHECKSUM_BYTES = 32
 _UNFINISHED = "unfinished-export-"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The readable head of a sealed file, and where its body lies."""
+    """The verified head of a sealed file, and the place of its body."""
 
     path: Path
     version: int
@@ -80,14 +81,17 @@ def logging_store_errors() -> Iterator[None]:
 
 
 def lock_directory(directory: Path) -> BinaryIO:
-    """Locks the directory until the returned file is closed. Raises UserError if another process
-    has it or the user's files are in the way, and StoreError if the disk fails."""
+    """Locks the directory until the returned file is closed, and removes half-written files.
+
+    Raises UserError if another process has the lock or the user's own files are in the way, and
+    StoreError if the disk fails.
+    """
     with disk_access(directory):
         claim_directory(directory)
         file = (directory / "lock").open("a+b", buffering=0)
         try:
             _take_lock(file, directory)
-            for name in TEMPORARY_NAMES:  # later, the holder may be writing them
+            for name in TEMPORARY_NAMES:  # Only now is it certain that nobody is writing them.
                 (directory / name).unlink(missing_ok=True)
         except (OSError, UserError):
             file.close()
@@ -96,6 +100,7 @@ def lock_directory(directory: Path) -> BinaryIO:
 
 
 def _take_lock(file: BinaryIO, directory: Path) -> None:
+    """Locks the open lock file, and writes this process's id into it. Raises UserError."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -123,18 +128,20 @@ def locked_scratch(parent: Path, prefix: str) -> Iterator[Path]:
         TemporaryDirectory(prefix=prefix, dir=parent) as scratch,
         Path(scratch, "lock").open("wb") as lock,
     ):
-        with suppress(OSError):  # without locks, nobody can take it to remove the folder either
+        # Where there are no locks, no other process can get this one to remove the folder.
+        with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_EX)
-        folder = Path(scratch, "model")  # unlike `scratch`, it has the usual permissions
+        folder = Path(scratch, "model")  # Unlike `scratch`, it has the usual permissions.
         folder.mkdir()
         yield folder
 
 
 def remove_killed_scratch(parent: Path, prefix: str) -> list[Path]:
-    """Removes each `locked_scratch` whose process was killed, and returns their paths."""
+    """Removes the `locked_scratch` folders of processes that were killed, and returns their
+    paths."""
     removed = []
     for folder in list(parent.glob(f"{prefix}*/model")):
-        with suppress(OSError):  # it is in use, or another person's
+        with suppress(OSError):  # The folder is in use, or belongs to another user.
             with (folder.parent / "lock").open("r+b") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(folder.parent)
@@ -143,10 +150,12 @@ def remove_killed_scratch(parent: Path, prefix: str) -> list[Path]:
 
 
 def unfinished_export(parent: Path) -> AbstractContextManager[Path]:
+    """Returns a locked temporary folder in which an export is built before it is renamed."""
     return locked_scratch(parent, _UNFINISHED)
 
 
 def remove_killed_exports(directory: Path) -> list[Path]:
+    """Removes what killed exports to `directory` have left, and returns the removed paths."""
     return remove_killed_scratch(directory if directory.exists() else directory.parent, _UNFINISHED)
 
 
@@ -162,6 +171,7 @@ def require_free_directory(directory: Path) -> None:
 
 
 def versioned(folder: Path, version: int, kind: str) -> Path:
+    """Returns the path of a version's file. `kind` is its suffix, such as "merge"."""
     return folder / f"{version:010d}.{kind}"
 
 
@@ -184,7 +194,7 @@ def _checksum(header: bytes, record: bytes) -> bytes:
 
 
 def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
-    """Writes a file atomically. Raises StoreError if the disk fails."""
+    """Writes `head` and then `body` to a file, atomically. Raises StoreError if the disk fails."""
     temporary = path.with_suffix(path.suffix + ".tmp")
     with disk_access(path):
         try:
@@ -206,7 +216,7 @@ def _sync_folder(folder: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in (EINVAL, ENOTSUP):  # shared folders cannot sync a directory
+        if error.errno not in (EINVAL, ENOTSUP):  # Shared folders cannot sync a directory.
             raise
     finally:
         os.close(descriptor)

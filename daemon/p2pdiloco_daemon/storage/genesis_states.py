@@ -1,6 +1,7 @@
-"""Version 0 of each fragment, packed as donors serve it.
+"""Stores the initial weights: version 0 of each fragment, packed as donors serve it.
 
-The bootstrap peer keeps these files. A member that has built them from the hub uses each once.
+The bootstrap peer keeps these files. A member that has built them from the hub's model uses each
+file once, and then deletes it.
 """
 
 import logging
@@ -23,15 +24,17 @@ def genesis_path(directory: Path, fragment: int) -> Path:
 
 
 def built_path(directory: Path, fragment: int) -> Path:
-    """Returns where the member of this directory builds version 0."""
+    """Returns the file in which a member builds version 0 of a fragment from the hub's model."""
     return genesis_path(RunFiles.in_directory(directory).base, fragment)
 
 
 def take_built(
     directory: Path, fragment: int, size: int, digest: str | None
 ) -> FragmentState | None:
-    """Deletes the version 0 that this member has built, and returns it if `digest` is given.
-    Blocks."""
+    """Deletes the version 0 that this member has built, and returns it if it matches `digest`.
+
+    With a `digest` of None, the file is only deleted. This blocks.
+    """
     path = built_path(directory, fragment)
     try:
         with path.open("rb") as file:

@@ -1,6 +1,7 @@
-"""The options of the last `join` or `bootstrap`, which its next start and the service repeat.
+"""Saves the options of the last `join` or `bootstrap`, so that the next start can repeat them.
 
-DIR/join-options.json holds no invite, and nothing that the node remembers by itself.
+The service that starts a node at login repeats them too. DIR/join-options.json holds no invite, and
+nothing that the node remembers by itself.
 """
 
 import argparse
@@ -27,10 +28,11 @@ KEPT_BY_FIRST_PEER = (
 """The options of `bootstrap` that are saved."""
 
 _DEFAULTS = ("--listen=0.0.0.0:0", "--rollout-backend=torch")
+"""The words that are not saved, because they only repeat a default."""
 
 
 def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> tuple[str, ...]:
-    """Returns one word for each option, valid in any working directory."""
+    """Returns the options as command-line words that are valid in any working directory."""
     words = []
     for name in names:
         flag = f"--{name.replace('_', '-')}"
@@ -51,19 +53,21 @@ def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> 
 
 
 def bootstrap_words(arguments: argparse.Namespace) -> tuple[str, ...]:
-    """Returns the run's file and the options of `bootstrap`."""
+    """Returns the command-line words of `bootstrap`: the run's file, and then the options."""
     return str(arguments.file.absolute()), *option_words(arguments, KEPT_BY_FIRST_PEER)
 
 
 def remember_options(directory: Path, words: Sequence[str]) -> None:
-    """Saves the options, with the directory locked. A full disk does not keep the node from
-    starting."""
+    """Saves the options in a directory that the caller has locked.
+
+    A failure is only logged, so that a full disk does not keep the node from starting.
+    """
     with logging_store_errors():
         write_whole(directory / OPTIONS_FILE, json.dumps(list(words)).encode(), ())
 
 
 def remembered_options(directory: Path) -> tuple[str, ...] | None:
-    """Returns the saved options, or None if the last start was of a release that kept none."""
+    """Returns the saved options, or None if there are none, as after a start by an old release."""
     path = directory / OPTIONS_FILE
     try:
         words = json.loads(path.read_bytes())

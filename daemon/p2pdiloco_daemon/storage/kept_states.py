@@ -1,10 +1,10 @@
-"""The states that the bootstrap peer keeps for a rollback.
+"""Stores the models that the bootstrap peer keeps as targets for the owner's rollback.
 
     FOLDER/VERSION/P.snapshot   a fragment's packed state, and the newest records that lead to it
-    FOLDER/VERSION/state.json   its description
+    FOLDER/VERSION/state.json   the description of the whole model, a `KeptState`
 
-The description is written last and removed first, so a state that has one is whole. All calls
-block. Any process may read; only the bootstrap peer writes.
+The description is written last and removed first, so a state that has one is complete. All calls
+block. Any process may read, but only the bootstrap peer writes.
 """
 
 import shutil
@@ -40,22 +40,25 @@ from p2pdiloco_daemon.storage.files import (
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 RECORDS_MAX = 16
-"""This many of the largest records fit the head of a sealed file."""
+"""The most records that are kept with a state. Even at their largest, they fit a sealed file's
+head."""
 
 _DESCRIPTION = "state.json"
 
 
 class KeptState(BaseModel, frozen=True):
+    """The description of one kept model."""
+
     targets: tuple[Target, ...]
     digests: tuple[str, ...]
     """The state digest of each fragment."""
     tokens: int
     taken_at: float
-    """In seconds since 1970."""
+    """When the state was kept, in Unix seconds."""
     loss: float | None = None
     """The held-out loss at that time, in nats per token. In an RL run, the negative reward."""
     before_order: int | None = None
-    """The number of the amendment before which it was kept."""
+    """The number of the amendment before which the state was kept, if that was the occasion."""
 
     @property
     def version(self) -> int:
@@ -63,16 +66,19 @@ class KeptState(BaseModel, frozen=True):
 
 
 def best_of(states: Sequence[KeptState]) -> KeptState | None:
+    """Returns the state with the lowest held-out loss, or None if none was evaluated."""
     scored = [state for state in states if state.loss is not None]
     return min(scored, key=lambda state: state.loss or 0.0, default=None)
 
 
 class KeptStates:
+    """Reads and writes the kept states in one folder."""
+
     def __init__(self, folder: Path, scratch: Scratch) -> None:
         self.folder, self._scratch = folder, scratch
 
     def listed(self) -> list[KeptState]:
-        """Returns the whole states, oldest first."""
+        """Returns the descriptions of the complete states, oldest first."""
         found = []
         for path in self.folder.glob(f"*/{_DESCRIPTION}"):
             try:
@@ -82,7 +88,7 @@ class KeptStates:
         return sorted(found, key=lambda state: state.taken_at)
 
     def write(self, kept: KeptState, checkpoint: Checkpoint) -> None:
-        """Saves a state. Raises StoreError if the disk fails, and then leaves nothing behind."""
+        """Saves a state. If the disk fails, it raises StoreError and leaves nothing behind."""
         folder = self.folder / str(kept.version)
         try:
             with disk_access(folder):
@@ -98,11 +104,12 @@ class KeptStates:
             raise
 
     def describe(self, kept: KeptState) -> None:
+        """Writes or replaces a state's description. Raises StoreError."""
         path = self.folder / str(kept.version) / _DESCRIPTION
         write_whole(path, kept.model_dump_json().encode(), ())
 
     def keep_only(self, states: Sequence[KeptState]) -> None:
-        """Removes all other states, and any that a crash has left half-written."""
+        """Removes all states but these, including any that a crash has left half-written."""
         names = {str(state.version) for state in states}
         for folder in self.folder.glob("*/"):
             if folder.name.isdecimal() and folder.name not in names:
@@ -128,13 +135,17 @@ class KeptStates:
         return None
 
     def read_state(self, fragment: int, _version: int, digest: str) -> FragmentState | None:
+        """Returns the kept state of a fragment with this digest, or None if missing or damaged."""
         with logging_store_errors():
             kept = self._holder(fragment, digest)
             return self._read(kept, fragment) if kept else None
         return None
 
     def state_part(self, fragment: int, digest: str) -> FilePart | None:
-        """Locates a packed state. Its reader checks the digest."""
+        """Returns where a packed state lies in its file, or None.
+
+        The receiver checks the digest.
+        """
         with logging_store_errors():
             if kept := self._holder(fragment, digest):
                 entry = self._entry(kept, fragment)
@@ -142,6 +153,7 @@ class KeptStates:
         return None
 
     def _holder(self, fragment: int, digest: str) -> KeptState | None:
+        """Returns the kept model in which this fragment has this digest, if there is one."""
         return next((kept for kept in self.listed() if kept.digests[fragment] == digest), None)
 
     def _read(self, kept: KeptState, fragment: int) -> FragmentState:

@@ -1,27 +1,36 @@
-"""A peer that fetches a state holds a bounded *lease* on the snapshot and the merges after it."""
+"""Keeps old snapshots and merges from being pruned while a slow peer is fetching them.
+
+A peer that reads a state holds a *lease* on that snapshot and on the merges after it. A lease is
+bounded in time, and in how far back it reaches.
+"""
 
 import asyncio
 
 from p2pdiloco.optim.replica import Replica
 
 LEASE_S = 300.0
-"""A lease ends this long after the last read. Eight chunks of 1 MiB take 67 s at 1 Mbit/s, and a
-joiner's four states take turns at each donor."""
+"""A lease ends this long after the last read. It must outlast the pauses of a slow reader: eight
+chunks of 1 MiB take 67 s at 1 Mbit/s, and a joining peer's four states take turns at each donor."""
 FAR_BEHIND = 8
-"""The log always has this many merges; a peer that reads older ones gets a lease on them."""
+"""The log always has this many recent merges. A peer that reads older ones gets a lease on them."""
 LEASE_MERGES_MAX = 128
-"""The furthest that a lease reaches back. That many merges are kept for it (half a byte per
-parameter each at 4 bits), and the 256 newest records must still lead from there to the head."""
+"""The most merges that a lease reaches back. Each of them costs half a byte per parameter at 4
+bits, and the 256 newest records must still lead from the leased version to the head."""
 
 
 class Leases:
+    """Tracks the leased versions of each fragment. Only the event loop uses it."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._read_at: list[dict[int, float]] = [{} for _ in replica.fragments]
-        """Version -> when a reader that is behind last asked for it."""
+        """For each fragment, the time at which each leased version was last read."""
 
     def renew(self, fragment: int, version: int) -> None:
-        """Leases this state and the merges after it. The version is untrusted input."""
+        """Starts or extends the lease on a version.
+
+        One that is out of range is ignored, because `version` comes from a peer.
+        """
         held = self._replica.state(fragment)
         if held and held.version - LEASE_MERGES_MAX <= version <= held.version:
             self._read_at[fragment][version] = asyncio.get_running_loop().time()

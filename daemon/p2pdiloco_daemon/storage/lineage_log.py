@@ -1,8 +1,8 @@
-"""Writes this node's lineage to the store, from which `replay` restores it after a restart.
+"""Decides what is written to the store and when, so that `replay` can restore the node's lineage.
 
 A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
-the budget allows a snapshot of the newest state. So the log on disk is always valid, but may end
-early. All calls block.
+the budget allows a snapshot of the newest state. The log on disk is therefore always valid, but may
+end before the newest state. All calls block.
 """
 
 import logging
@@ -23,10 +23,12 @@ from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, Store
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, TokenBucket
 
 SPARSE_SNAPSHOT_PERIODS = (4, 8, 16, 32)
-"""Merges between snapshots. Each divides the next, so donors agree while payload sizes vary."""
+"""The possible numbers of sparse merges between two snapshots. Each divides the next, so that
+donors keep snapshots of the same versions even if their payload sizes vary."""
 PERIODS_PER_STATE = 4
-"""The merges of this many periods weigh at most one state. They are all kept, since replaying them
-is cheaper than fetching a snapshot. A joiner downloads one period at most beside its snapshot."""
+"""The snapshot period is chosen so that the merges of this many periods are no larger than one
+state. All of those merges are kept, because replaying them is cheaper than fetching a snapshot. A
+joining peer downloads at most one period of merges beside its snapshot."""
 LOG_MERGES_MAX = PERIODS_PER_STATE * SPARSE_SNAPSHOT_PERIODS[-1]
 """The most merges that a restart replays."""
 SHARE_FLOOR_BYTES = 1 << 18
@@ -37,37 +39,46 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PendingSwitch:
-    """A new lineage that does not yet outweigh the one on disk. Until it does, the log stays
-    unchanged, because a crash would otherwise lose both."""
+    """A new lineage that does not yet outweigh the one on disk.
+
+    Until it does, the log stays unchanged, because a crash would otherwise lose both lineages.
+    """
 
     before: Weight
+    """The weight of the lineage on disk."""
     records: dict[int, Record]
+    """The new lineage's records so far, by version."""
 
 
 @dataclass(slots=True)
 class DeferredLog:
-    """The part of a fragment's log that waits in memory. It reaches back two snapshot periods."""
+    """The part of a fragment's log that waits in memory for the write budget.
+
+    It reaches back two snapshot periods.
+    """
 
     bucket: TokenBucket
     merges: dict[int, tuple[Record, Buffer]] = field(default_factory=dict)
     snapshots: dict[int, tuple[FragmentState, bytes | None]] = field(default_factory=dict)
     newest: tuple[FragmentState, bytes | None] | None = None
-    """The newest state and its record, while the log on disk does not lead to it."""
+    """The newest state and its record. It is None while the log on disk leads to that state."""
     saved_version: int = 0
-    """The version that the disk leads to meanwhile."""
+    """The version that the log on disk reaches while `newest` is set."""
     shared_version: int = 0
     """The last version at which all donors took a snapshot."""
     average: tuple[int, Callable[[], None]] | None = None
-    """The size and the write of an average that waits for the next snapshot."""
+    """An average that waits for the next snapshot: its size, and the call that writes it."""
     pinned: range = range(0)
-    """The `versions_to_pin`, which stay wherever they are."""
+    """The `versions_to_pin`, which are not pruned from memory or from disk."""
 
     def fall_behind(self, state: FragmentState, record: bytes | None, saved_version: int) -> None:
+        """Notes that `state` is the newest one, and that the disk only reaches `saved_version`."""
         if self.newest is None:
             self.saved_version = saved_version
         self.newest = state, record
 
     def begin_period(self, version: int) -> None:
+        """Starts a snapshot period at `version`, and forgets what precedes the previous period."""
         oldest, self.shared_version = self.shared_version, version
         first = self.pinned[:1]
         self.merges = {v: m for v, m in self.merges.items() if v > oldest or v in self.pinned}
@@ -86,9 +97,9 @@ class LineageLog:
         self._rolled_back: set[int] = set()
         self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
         self._missed: list[dict[int, bytes]] = [{} for _ in self._sizes]
-        """Records of merges that were not written."""
+        """For each fragment, the packed records of the merges that were not written, by version."""
         shares = [size + SHARE_FLOOR_BYTES for size in self._sizes]
-        self._deferred = [  # the largest write is a snapshot and an average
+        self._deferred = [  # The largest write is a snapshot together with an average.
             DeferredLog(disk.bucket(LINEAGE_SHARE * share / sum(shares), 2 * size))
             for size, share in zip(self._sizes, shares, strict=True)
         ]
@@ -105,7 +116,7 @@ class LineageLog:
 
     @property
     def rolled_back(self) -> list[int]:
-        """The fragments whose log on disk has a lineage that was rolled back."""
+        """The fragments that were reverted, but whose log on disk still has the old lineage."""
         return sorted(self._rolled_back)
 
     def begin(
@@ -115,7 +126,10 @@ class LineageLog:
         following: Sequence[Record],
         before: Weight | None,
     ) -> None:
-        """Switches to the lineage of `NodeStorage.load` once it outweighs the one on disk."""
+        """Starts the log at a loaded snapshot, once its lineage outweighs the one on disk.
+
+        The arguments are those of `NodeStorage.load`.
+        """
         p, records = state.fragment, {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else Weight()
         if before and (switch := self._switches.get(p)):
@@ -128,7 +142,10 @@ class LineageLog:
     def roll_back(
         self, state: FragmentState, vouching: Sequence[Record], following: Sequence[Record]
     ) -> None:
-        """Switches to a lighter lineage at once. If the disk refuses, each merge tries again."""
+        """Reverts the log to a lighter lineage at once.
+
+        If the disk refuses that, it is tried again with each later merge.
+        """
         records = {record.version: record for record in vouching}
         self._switches[state.fragment] = PendingSwitch(Weight(), records)
         self._rolled_back.add(state.fragment)
@@ -137,8 +154,11 @@ class LineageLog:
     def extend(
         self, state: FragmentState, record: Record, payload: Buffer, is_leased: bool = False
     ) -> None:
-        """Logs the merge that led to `state`. While a peer holds a lease, merges are written
-        whatever the budget, since a lease outlasts what memory holds."""
+        """Logs the merge that led to `state`, or defers it if it is over budget.
+
+        While a peer holds a lease, merges are written whatever the budget, because a lease reaches
+        back further than the merges in memory.
+        """
         p, deferred = state.fragment, self._deferred[state.fragment]
         if switch := self._switches.get(p):
             switch.records[record.version] = record
@@ -163,6 +183,7 @@ class LineageLog:
 
     @contextmanager
     def _spending(self, fragment: int) -> Iterator[None]:
+        """Charges what the store writes during the block to the fragment's budget."""
         before = self._store.num_bytes_written
         yield
         self.charge(fragment, self._store.num_bytes_written - before)
@@ -179,6 +200,7 @@ class LineageLog:
             raise
 
     def _miss(self, record: Record) -> None:
+        """Keeps the record of an unwritten merge, so that the next snapshot can save it."""
         missed = self._missed[record.fragment]
         missed[record.version] = record.pack()
         missed.pop(record.version - RECORDS_KEPT, None)
@@ -186,6 +208,7 @@ class LineageLog:
     def _restart(
         self, state: FragmentState, records: Mapping[int, Record], following: Sequence[Record]
     ) -> None:
+        """Restarts a fragment's log at `state`, and drops what does not belong to its lineage."""
         earlier = {version: record.pack() for version, record in records.items()}
         made = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
@@ -202,8 +225,11 @@ class LineageLog:
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None
     ) -> None:
-        """Saves a snapshot if one is due and the budget allows it. For `leased`, see
-        `Store.save_snapshot`; `period` is the `snapshot_period` of a sparse merge."""
+        """Saves a snapshot of `state`, if one is due and the budget allows it.
+
+        For `leased`, see `Store.save_snapshot`. `period` is the `snapshot_period` of a sparse
+        merge, and None for a dense one.
+        """
         p, version, deferred = state.fragment, state.version, self._deferred[state.fragment]
         if p in self._switches:
             return
@@ -220,13 +246,13 @@ class LineageLog:
         if is_shared:
             deferred.snapshots[version] = state, record
         since = version - max((each.version for each in self._store.snapshots(p)), default=0)
-        if leased and since >= LOG_MERGES_MAX:  # only a snapshot prunes the log
+        if leased and since >= LOG_MERGES_MAX:  # Only a snapshot prunes the log.
             self._save_newest(state, record, leased, num_kept)
-        elif since >= PERIODS_PER_STATE * every:  # bounds the replay at a restart
+        elif since >= PERIODS_PER_STATE * every:  # This bounds the replay at a restart.
             deferred.fall_behind(state, record, version)
 
     def snapshot_own(self, state: FragmentState, leased: Sequence[int]) -> None:
-        """Saves a state that has no record, if the budget allows it."""
+        """Saves a gossiping node's own state, which has no record, or defers it if over budget."""
         deferred = self._deferred[state.fragment]
         deferred.begin_period(state.version)
         if self._allows_snapshot(state.fragment):
@@ -257,8 +283,11 @@ class LineageLog:
         deferred.snapshots.pop(state.version, None)
 
     def keep_average(self, fragment: int, num_bytes: int, write: Callable[[], None]) -> None:
-        """Calls `write` now or with the next snapshot: an export cannot use an average that is
-        ahead of the disk. A later call replaces one that waits."""
+        """Calls `write` for an average now, or else together with the next snapshot.
+
+        An export cannot use an average that is ahead of the log on disk. A later call replaces a
+        write that is still waiting.
+        """
         self._deferred[fragment].average = num_bytes, write
         if self._deferred[fragment].newest is None and self._allows(fragment, num_bytes):
             self._save_average(fragment)
@@ -288,16 +317,20 @@ class LineageLog:
         return [found[version] for version in sorted(found, reverse=True)]
 
     def has_gap(self, state: FragmentState) -> bool:
-        """Whether neither the disk nor memory leads to this state, as after a failed write."""
+        """Returns whether the log lacks a way to this state, as it does after a failed write."""
         p, held = state.fragment, self._deferred[state.fragment]
         return not (p in self._switches or held.newest or self._store.leads_to(p, state.version))
 
     def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
+        """Returns the payload of a merge that waits in memory, or None."""
         held = self._deferred[fragment].merges.get(version)
         return held[1] if held and held[0].payload_digest == digest else None
 
     def held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
-        """Returns a snapshot in memory. One that is damaged is dropped, with a warning."""
+        """Returns a snapshot that waits in memory, or None.
+
+        A damaged one is dropped with a warning.
+        """
         snapshots = self._deferred[fragment].snapshots
         if version not in snapshots or (state := snapshots[version][0]).digest != digest:
             return None
@@ -312,7 +345,10 @@ class LineageLog:
     def state_part(
         self, fragment: int, version: int, digest: str, leased: Sequence[int]
     ) -> FilePart | None:
-        """Locates a snapshot for a reader. One in memory is written first, outside the budget."""
+        """Returns where a snapshot lies on disk, so that it can be sent to a peer.
+
+        A snapshot that is only in memory is written first, regardless of the budget.
+        """
         if fragment not in self._switches and self.held_state(fragment, version, digest):
             with logging_store_errors():
                 held = self._deferred[fragment].snapshots[version]

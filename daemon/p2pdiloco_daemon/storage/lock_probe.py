@@ -1,4 +1,8 @@
-"""Reads whether a directory's node runs, its port, and whether it has delivered its model."""
+"""Reads from a node's directory whether the node runs, its port, and whether it has delivered.
+
+It also names the directory's files. Commands import this module often, so it needs only the
+standard library.
+"""
 
 import fcntl
 import json
@@ -17,7 +21,7 @@ UNDELIVERED_FILE = "fragments/undelivered"
 
 
 def is_in_use(directory: Path) -> bool:
-    """Whether a node holds the lock of `storage.files.lock_directory`."""
+    """Returns whether a process holds the lock of `storage.files.lock_directory`."""
     with suppress(OSError), (directory / "lock").open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -31,7 +35,8 @@ def is_undelivered(directory: Path) -> bool:
 
 
 def page_port(directory: Path) -> int | None:
-    """Returns the port of the process that locked the directory last, if it has noted one."""
+    """Returns the status page's port, if the process that locked the directory last has noted
+    it."""
     with suppress(OSError, ValueError, RecursionError):
         match json.loads((directory / PAGE_FILE).read_bytes()):
             case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:

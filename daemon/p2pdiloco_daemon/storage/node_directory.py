@@ -33,7 +33,7 @@ SCORES_SOCKET = "scores"
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """A directory of one node of one run."""
+    """A node's directory, with what the invite has said about its run."""
 
     directory: Path
     run_id: str
@@ -59,8 +59,11 @@ class NodeDirectory:
             ) from error
 
     def checked(self, packed: bytes) -> SignedSpec:
-        """Verifies a packed spec. Raises PeerError if it is not our run's, UserError if
-        unsupported."""
+        """Verifies and returns a packed spec.
+
+        Raises PeerError if it is not this run's spec, and UserError if this installation cannot run
+        it.
+        """
         try:
             signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
         except UnsupportedRunError as error:
@@ -101,6 +104,7 @@ class NodeDirectory:
 
 
 def _free_port(host: str, port: int) -> int:
+    """Returns `port` if it is free, and else 0. For a `port` of 0, it returns any free port."""
     with suppress(OSError):
         return probe_port(host, port)
     return 0
@@ -109,14 +113,17 @@ def _free_port(host: str, port: int) -> int:
 def open_directory(
     directory: Path, invite: str | None, now: Callable[[], float] = time.time
 ) -> NodeDirectory:
-    """Opens a directory for the invite's run or its earlier one. Raises UserError if they
-    differ."""
+    """Opens a directory for the invite's run, or without an invite for the run that it has joined.
+
+    Raises UserError if the directory belongs to another run, or if a new node's invite has expired.
+    """
     if invite is None:
         if (before := joined_run(directory)) is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
         return before
     parsed = read_invite(invite)
-    if joined_run(directory, parsed.run_id) is None:  # a member may reuse its old command line
+    # A member may reuse its old command line, so only a new node's invite must be unexpired.
+    if joined_run(directory, parsed.run_id) is None:
         parsed.require_unexpired(now())
     fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
     if parsed.relays:
@@ -126,7 +133,7 @@ def open_directory(
 
 
 def how_to_confirm(directory: Path, is_running: bool) -> str:
-    """Says how a member with an unconfirmed model gets the run's final one."""
+    """Returns the advice on how a member with an unconfirmed model gets the run's final model."""
     step = f"run `p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}`"
     if is_running:
         step = "keep this node running"
@@ -138,7 +145,10 @@ def export_command(directory: Path) -> str:
 
 
 def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | None:
-    """Returns the run that the directory has joined. Raises UserError if that is not `run_id`."""
+    """Returns the run that the directory has joined, or None.
+
+    Raises UserError if `run_id` is given and names another run.
+    """
     before = _read(directory / JOIN_FILE)
     if before and run_id not in (None, before.run_id):
         raise UserError(

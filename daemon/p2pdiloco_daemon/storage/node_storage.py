@@ -1,8 +1,8 @@
-"""The interface to a node's data: replica, store, contributions, merges.
+"""The event loop's interface to a node's data: its replica, store, contributions and merges.
 
 Arithmetic and codecs run in the `worker` thread and file access in the `disk` thread, so nothing
 blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in
-the order that the protocol decided.
+the order that the protocol has decided.
 
 Senders await `written` before they announce a merge. If the disk fails, is too slow or is over its
 `write_budget`, the merge is announced anyway, and the next snapshot repairs the log.
@@ -56,21 +56,26 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 PAYLOADS_IN_MEMORY = 2
-"""Newest merge payloads of each fragment that are served without the disk. Of all large fragments
-together only the newest payload is, as long as the disk works and payloads are dense."""
+"""The number of each fragment's newest merge payloads that are served from memory. Large fragments
+with dense payloads keep only one payload among them, as long as the disk works."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Payload:
+    """An encoded merge or contribution that is kept in memory for peers."""
+
     version: int
     digest: str
     data: Buffer
 
 
 class NodeStorage:
-    """A node's states and files. The caller owns `worker` and `disk`, of one thread each."""
+    """Holds a node's states and files.
+
+    `worker` and `disk` must have one thread each, and the caller shuts them down.
+    """
 
     def __init__(
         self,
@@ -85,14 +90,14 @@ class NodeStorage:
     ) -> None:
         num = len(replica.fragments)
         self.me = PeerId("")
-        """Our name in merge records. Until it is set, there is no error feedback."""
+        """This node's id in merge records. Until it is set, there is no error feedback."""
         self.member_names: Mapping[PeerId, str] = {}
         """The members' names as they were last saved, also by an earlier process."""
         self.replica = replica
         replica.scratch = store.scratch
         self.bytes_on_disk = 0
         self.kept: KeptStates | None = None
-        """Only the bootstrap peer has them."""
+        """The states that are kept for rollbacks. Only the bootstrap peer has them."""
         self.store = store
         self._worker = worker
         self._num_computing = 0
@@ -105,7 +110,8 @@ class NodeStorage:
         self.log = LineageLog(store, replica, self.disk)
         self.fallback = Fallback(store, self.log, num)
         self.fallback_lock = asyncio.Lock()
-        """Held while a fallback is being kept, so that no drop or snapshot overtakes that."""
+        """Held while a fallback is being made, so that no drop or loaded snapshot overtakes
+        that."""
         self.ledger_bucket = self.disk.bucket(LEDGER_SHARE, 0)
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
@@ -113,8 +119,8 @@ class NodeStorage:
         self.rounds = Rounds(replica, self.compute)
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
-        """Our newest contributions. Nobody else has to serve those of our own merges, and a
-        synchronizer that does not is flagged, even if only its disk is to blame."""
+        """Our newest contributions, for auditors. If we merged them ourselves, no other node has to
+        serve them. A synchronizer that fails to is flagged, even if only its disk is to blame."""
         self._leases = Leases(replica)
         self._newest_write: Future[None] | None = None
 
@@ -142,8 +148,11 @@ class NodeStorage:
         tokens: int,
         density: float | None = None,
     ) -> int:
-        """Encodes anchor - local; returns the number of bytes. Replaces an older contribution.
-        A sparse one includes the error buffer, and has the spec's density by default."""
+        """Encodes the outer gradient, anchor - local, as our contribution, and returns its size.
+
+        It replaces the fragment's earlier contribution. A sparse one includes the error buffer, and
+        by default has the spec's density.
+        """
         p, base = round_id.fragment, round_id.version - 1
         if self.replica.wire_of(p, density) == "sparse" or self.replica.mixes_codecs:
             payload = await self._offer_sparse(round_id, local, tokens, density)
@@ -157,6 +166,7 @@ class NodeStorage:
     async def _offer_sparse(
         self, round_id: RoundId, local: Vector, tokens: int, density: float | None
     ) -> bytes:
+        """Encodes the outer gradient with the error buffer, and notes the result as an offer."""
         p, base = round_id.fragment, round_id.version - 1
         buffer, encode = self._errors[p], self.replica.encode_with_error
         gradient = await self.compute(
@@ -168,11 +178,15 @@ class NodeStorage:
         return gradient.payload
 
     def lookahead(self, fragment: int) -> Lookahead | None:
-        """Returns the offset to add to the state when it is installed. `prepare` assumes it."""
+        """Returns the offset to add to the anchor when the learner gets it, or None.
+
+        `prepare` assumes that the offset was added.
+        """
         error, share = self._errors[fragment].error, self._errors[fragment].lookahead
         return Lookahead(error, share) if error and share else None
 
     def contribution(self, round_id: RoundId) -> Prepared | None:
+        """Returns our contribution to this round, or None if there is none or it was replaced."""
         kept = self._contributions.get(round_id.fragment)
         return kept if kept and kept.round == round_id else None
 
@@ -191,7 +205,10 @@ class NodeStorage:
     # ---------------------------------------------------------------- audits
 
     async def publish(self, own: Prepared) -> str:
-        """In a robust run, serves a contribution of ours to auditors and returns its digest."""
+        """Keeps a contribution of ours for auditors, and returns its digest.
+
+        In a run that is not robust, it keeps nothing and returns "".
+        """
         if digest := await self.rounds.digest(own.payload):
             self._keep_for_audits(own.round, {digest: own.payload})
             published = self._published[own.round.fragment]
@@ -209,13 +226,15 @@ class NodeStorage:
         return kept or await self.read_merge(fragment, version, digest)
 
     async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
-        """Returns the cosine between a valid merge and our contribution, if it lists one."""
+        """Returns the cosine between a valid merge and our contribution, or None if the merge does
+        not contain that."""
         own, p = self._contributions.get(record.fragment), record.fragment
         if not (own and own.round.version == record.version and record.tokens_of(self.me)):
             return None
         return await self.compute(self.replica.cosine, p, own.payload, payload, SystemRandom())
 
     def _keep_for_audits(self, round_id: RoundId, payloads: Mapping[str, Buffer]) -> None:
+        """Queues payloads for the audit files, unless the disk is busy."""
         if not self.disk.is_busy:
             keep = self.audit_files.keep
             self.disk.save("audit files", keep, round_id.fragment, round_id.version, payloads)
@@ -223,8 +242,13 @@ class NodeStorage:
     # ---------------------------------------------------------------- merges and states of others
 
     async def apply(self, record: Record, payload: Buffer) -> FragmentState:
-        """Applies a merge whose payload digest the caller has checked. The result becomes current
-        only if its digest is the record's; the caller compares them."""
+        """Applies a merge, and returns the resulting state.
+
+        The caller must have checked the payload's digest.
+
+        The result becomes the current state only if its digest is the record's, so the caller must
+        compare the two as well.
+        """
         state = await self.compute(self.replica.follow, record, payload)
         if state.digest == record.state_digest:
             self._hold(state, record, payload)
@@ -240,12 +264,14 @@ class NodeStorage:
     ) -> None:
         """Makes a snapshot the current state.
 
-        `vouching` are the records that lead to it, and `following` those to apply next. `before` is
-        the weight of the old lineage, which stays on disk until it is outweighed, unless this
-        `rolls_back`.
+        `vouching` are the records that lead to the snapshot, and `following` are those to apply
+        next. `before` is the weight of the old lineage, which stays on disk until the new one
+        outweighs it. With `rolls_back`, the fragment is being reverted, and the log is replaced at
+        once.
         """
         self.replica.put(state)
-        self._errors[state.fragment] = ErrorBuffer()  # the state may contain an offer of ours
+        # The state may already contain an offer of ours.
+        self._errors[state.fragment] = ErrorBuffer()
         save, log, name = self.disk.save, self.log, _log_name(state.fragment)
         if rolls_back:
             self._newest_write = save(name, log.roll_back, state, vouching, following)
@@ -254,6 +280,8 @@ class NodeStorage:
         self.arrivals.drop(state.fragment)
 
     def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:
+        """Makes a merge's result the current state, updates the error buffer, and logs the
+        merge."""
         p = record.fragment
         self.replica.put(state)
         wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
@@ -273,11 +301,13 @@ class NodeStorage:
         self.arrivals.reached(p, record.version)
 
     def _period(self, record: Record) -> int | None:
+        """Returns the snapshot period for merges of this size, or None if they are dense."""
         if not self.replica.is_sparse:
             return None
         return snapshot_period(self.replica.state_bytes(record.fragment), record.payload_bytes)
 
     def _keep_payload(self, record: Record, payload: Buffer) -> None:
+        """Keeps a merge payload in memory; see `PAYLOADS_IN_MEMORY`."""
         if self._relies_on_disk(record.fragment):
             for p in filter(self._is_large, range(len(self._payloads))):
                 self._payloads[p].clear()
@@ -285,14 +315,17 @@ class NodeStorage:
         self._payloads[record.fragment].append(kept)
 
     def _relies_on_disk(self, fragment: int) -> bool:
-        """Whether the fragment's payloads are too large to stay in memory while the disk works."""
+        """Returns whether the fragment's payloads are left to the disk, to save memory.
+
+        That is so for dense payloads of a large fragment, as long as the disk works.
+        """
         return not (self.disk.error or self.replica.is_sparse) and self._is_large(fragment)
 
     def _is_large(self, fragment: int) -> bool:
         return is_large(self.replica.state_bytes(fragment))
 
     def hold_own(self, state: FragmentState) -> None:
-        """Adopts a state that this node computed alone. It has no record and logs no merge."""
+        """Makes a gossiping node's own result the current state. It has no record and no merge."""
         p = state.fragment
         self.replica.put(state)
         leased, name = self._leases.versions(p, state.version), _snapshots_name(p)
@@ -321,7 +354,10 @@ class NodeStorage:
         self.disk.run_last(lambda: self._warn_if_unsaved(states))
 
     def _warn_if_unsaved(self, states: Sequence[FragmentState]) -> None:
-        """Reads the disk only if a save has ever failed, since a large model is slow to read."""
+        """Warns if a restart would not reach these states.
+
+        The disk is read only if a save has ever failed, because a large model is slow to read.
+        """
         if self.disk.has_failed and self.unsaved(states):
             logger.warning(
                 "the newest model could not be saved, and is dropped now that this node stops. "
@@ -334,15 +370,17 @@ class NodeStorage:
         return [state for state in states if self._saved_digest(state.fragment) != state.digest]
 
     def _saved_digest(self, fragment: int) -> str | None:
+        """Returns the digest of the state that a restart would reach. This blocks."""
         stored = self.store.load(fragment)
         if stored and stored.merges:
             return unpack_record(stored.merges[-1].record).state_digest
         return stored.state.digest if stored else None
 
     async def answer_save_request(self) -> None:
-        """Flushes if an export has asked."""
+        """Flushes if an export has asked for that, or else shows it that there is something to
+        flush."""
         request = self._save_request
-        with suppress(OSError):  # the export then says that it got no answer
+        with suppress(OSError):  # The export then says that it got no answer.
             if await self.disk.run(lambda: request.is_open):
                 self.flush()
                 await self.disk.run(request.answer)
@@ -352,8 +390,11 @@ class NodeStorage:
     # ---------------------------------------------------------------- what others may read
 
     def snapshots(self, fragment: int) -> tuple[SnapshotInfo, ...]:
-        """Lists the snapshots, newest first. The current state is one if a failed write has left no
-        other way to it, since the merge that would repair the log may never come. Blocks."""
+        """Lists the snapshots on offer, newest first. This blocks.
+
+        If a failed write has left the log without a way to the current state, that state is offered
+        too. The merge that would repair the log may never come.
+        """
         stored, held = tuple(self.log.snapshots(fragment)), self.replica.state(fragment)
         if not held or (stored and (self.disk.is_waiting or not self.log.has_gap(held))):
             return stored
@@ -376,6 +417,10 @@ class NodeStorage:
     async def _find_merge(
         self, fragment: int, version: int, digest: str, on_disk: Callable[[int, int, str], T]
     ) -> Buffer | T:
+        """Returns a merge from memory, or else the result of `on_disk`.
+
+        Reading a merge that is far behind takes a lease.
+        """
         for kept in self._payloads[fragment]:
             if (kept.version, kept.digest) == (version, digest):
                 return kept.data
@@ -386,8 +431,11 @@ class NodeStorage:
         return await self.disk.run(lambda: self.log.held_merge(*key) or on_disk(*key))
 
     async def state_body(self, fragment: int, version: int, digest: str) -> Body | None:
-        """Returns a packed state to send, from disk if possible. One in memory is served only if it
-        is on offer, because each such response holds a copy until it is sent."""
+        """Returns a packed state to send to a peer, from disk if possible.
+
+        A state in memory is served only if it is on offer, because each such response holds a copy
+        of it until it is sent.
+        """
         self._leases.renew(fragment, version)
         newest = self.replica.state(fragment)
         leased = self._leases.versions(fragment, newest.version) if newest else ()
@@ -400,18 +448,21 @@ class NodeStorage:
         return await self.compute(pack_state, held) if held else None
 
     async def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
-        """Returns a verified state from the first source that has it."""
+        """Returns a verified state from memory, the store, the fallback or the kept states, or
+        None."""
         key, sources = (fragment, version, digest), (self.store, self.fallback, self.kept)
         found = (source.read_state(*key) for source in sources if source)
         return await self._held_state(*key) or await self.disk.run(next, filter(None, found), None)
 
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
+        """Returns a verified state from memory: the current one, or a snapshot that waits there."""
         held = self.replica.state(fragment)
         if held is None or (held.version, held.digest) != (version, digest):
             return await self.disk.run(self.log.held_state, fragment, version, digest)
         try:
             await self.compute(verify_digest, held)
-        except StateDamagedError as error:  # raised again by the next merge
+        except StateDamagedError as error:
+            # The next merge raises it again, and the core then hears of it.
             logger.warning("%s", error)
             return await self.disk.run(self.log.held_state, fragment, version, digest)
         return held
@@ -426,8 +477,10 @@ class NodeStorage:
         *,
         unvouched: bool = False,
     ) -> list[Chain | None]:
-        """Loads the saved states into the replica and returns their chains. Blocks. `unvouched`
-        accepts states without a record, for runs in which each node computes its own."""
+        """Loads the saved states into the replica, and returns their chains. This blocks.
+
+        `unvouched` accepts states without a record, for runs in which each node computes its own.
+        """
         return [
             self._resume(p, run_id, digest, signer, unvouched)
             for p, digest in enumerate(genesis_digests)
@@ -451,6 +504,7 @@ class NodeStorage:
             return None
 
     def save_json(self, name: str, value: Mapping[str, Any]) -> None:
+        """Queues a write of DIR/NAME.json, which is charged to the ledger's budget."""
         self.disk.save(name, self._write_json, name, dict(value))
 
     def _write_json(self, name: str, value: dict[str, Any]) -> None:
@@ -459,14 +513,14 @@ class NodeStorage:
         self.ledger_bucket.spend(self.store.num_bytes_written - before)
 
     def load_json(self, name: str) -> Any:
-        """Reads what `save_json` wrote. Blocks."""
+        """Returns what `save_json` has written, or None. This blocks."""
         return self.store.load_json(name)
 
     def save_peers(self, addresses: Mapping[PeerId, Sequence[str]]) -> None:
         self.save_json("peers", {peer: list(each) for peer, each in addresses.items()})
 
     def load_peers(self) -> dict[PeerId, tuple[str, ...]]:
-        """Returns the peer addresses that were saved before the restart. Blocks."""
+        """Returns the peer addresses that were saved before the restart. This blocks."""
         match self.store.load_json("peers"):
             case dict(kept):
                 lists = {p: each for p, each in kept.items() if isinstance(each, list)}
@@ -495,6 +549,6 @@ def _snapshots_name(fragment: int) -> str:
 def _bytes_below(directory: Path) -> int:
     sizes = []
     for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):  # being replaced just now
+        with suppress(FileNotFoundError):  # The file is being replaced just now.
             sizes.append(path.stat().st_size if path.is_file() else 0)
     return sum(sizes)

@@ -1,4 +1,4 @@
-"""The owner's orders on disk: a msgpack list, replaced atomically.
+"""Stores the owner's orders in a file, as a msgpack list that is replaced atomically.
 
 Every order is verified when it is read, so the file needs no checksum. All calls block.
 """
@@ -21,8 +21,10 @@ logger = logging.getLogger(__name__)
 
 
 def load_orders(directory: Path, run_id: str, owner: str) -> OrderLog:
-    """Returns a peer's saved orders. `owner` is a public key in hex. Damage is only logged, since
-    other peers supply what is missing."""
+    """Returns the verified orders that a directory holds. `owner` is a public key in hex.
+
+    Damage is only logged, because other peers supply the missing orders.
+    """
     log, path = empty_log(run_id, owner), directory / ORDERS_FILE
     try:
         for order in read_orders(path):
@@ -33,11 +35,12 @@ def load_orders(directory: Path, run_id: str, owner: str) -> OrderLog:
 
 
 def empty_log(run_id: str, owner: str) -> OrderLog:
+    """Returns a log without orders, which accepts those that `owner` has signed for this run."""
     return OrderLog(run_id, PeerId(peer_id_of(bytes.fromhex(owner))), verify)
 
 
 def read_orders(path: Path) -> list[Order]:
-    """Returns the unverified orders, or none if there is no file. Raises PeerError for damage."""
+    """Returns the unverified orders of a file, if it exists. Raises PeerError if it is damaged."""
     content = read_small(path) if path.exists() else None
     return [] if content is None else unpack_orders(content)
 

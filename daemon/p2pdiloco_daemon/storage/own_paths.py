@@ -1,4 +1,4 @@
-"""The paths of `join --data`, saved for a later `join`.
+"""Saves the paths that were given to `join --data`, so that a later `join` can repeat them.
 
 They are in DIR/run-files/own-paths.json. All calls block.
 """
@@ -21,7 +21,8 @@ def remembered_paths(files: RunFiles) -> list[str]:
 
 def remember_paths(files: RunFiles, paths: Sequence[str]) -> None:
     """Saves the paths, or raises StoreError."""
-    if list(paths) != remembered_paths(files):  # a full disk must not keep a node from resuming
+    # Unchanged paths are not written, so that a full disk does not keep a node from resuming.
+    if list(paths) != remembered_paths(files):
         with disk_access(files.root):
             files.root.mkdir(exist_ok=True)
         write_whole(files.root / PATHS_FILE, json.dumps(list(paths)).encode(), ())

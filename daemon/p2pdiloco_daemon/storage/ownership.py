@@ -1,7 +1,7 @@
-"""Tells our files in a peer's directory from the user's own.
+"""Protects the user's own files in a directory that is given to a peer.
 
-A directory may hold a person's own files. Before its first use it is checked for the names that a
-peer writes, and then marked. From then on those names are ours, and no others are touched.
+Before a directory is first used, it is checked for the names that a peer writes, and then marked.
+From then on those names belong to p2pdiloco, and no other name is touched.
 """
 
 import json
@@ -15,7 +15,8 @@ from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco_daemon.system.log_file import LOG_FILE, OLDER_LOG_FILE
 
 MARKER = ".p2pdiloco"
-"""An empty file that is created before anything else, so that a crash leaves nothing unmarked."""
+"""The empty file that marks a directory. It is created first, so that no crash can leave our files
+in an unmarked directory."""
 
 RELAY_FILE = "relay.json"
 
@@ -27,21 +28,25 @@ _FILES = (
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
 _FOLDERS = ("fragments", "genesis", "run-files", "first-peer", "compiled-kernels")
 RESERVED_NAMES = ("lock", LOG_FILE, OLDER_LOG_FILE, *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
-"""Key files are not listed: one that exists is read and never replaced."""
+"""The names that a peer may overwrite. Key files are not among them, because an existing key is
+read and never replaced."""
 
 
 def claim_directory(directory: Path) -> None:
-    """Creates and marks the directory. Raises UserError if something else has a reserved name in
-    it."""
-    with suppress(FileExistsError):  # for a file, the next error says more
+    """Creates and marks the directory.
+
+    Raises UserError if it has a file of the user's under one of the reserved names.
+    """
+    with suppress(FileExistsError):  # If it is a file, the next error says more.
         directory.mkdir(parents=True)
     if not is_ours(directory):
         require_absent(directory, RESERVED_NAMES)
         (directory / MARKER).touch()
     elif not (directory / MARKER).exists():
-        if not _has_signed_spec(directory):  # its run may carry files, which 0.1.0 never wrote
+        # Version 0.1.0 never wrote `run-files`, so without a spec that folder is the user's.
+        if not _has_signed_spec(directory):
             require_absent(directory, ["run-files"])
-        with suppress(OSError):  # a full disk must not keep a node from resuming
+        with suppress(OSError):  # A full disk must not keep a node from resuming.
             (directory / MARKER).touch()
 
 
@@ -66,7 +71,10 @@ def refuse_relay(directory: Path) -> None:
 
 
 def is_ours(directory: Path) -> bool:
-    """Whether a peer has used the directory. Version 0.1.0 left no marker."""
+    """Returns whether a peer has used the directory.
+
+    Version 0.1.0 left no marker, so its directories are recognized by their files.
+    """
     return (
         (directory / MARKER).is_file()
         or _has_joined(directory)
@@ -84,7 +92,7 @@ def _has_joined(directory: Path) -> bool:
 
 
 def _has_signed_spec(directory: Path) -> bool:
-    # imported late: they would double the time that `pause` takes for a stopped node
+    # These are imported late, because they would double the time of `pause` for a stopped node.
     from p2pdiloco.spec.signed import SignedSpec
     from p2pdiloco_bootstrap.membership.identity import verify_with_key
 
@@ -96,7 +104,10 @@ def _has_signed_spec(directory: Path) -> bool:
 
 
 def _has_failed_to_start(directory: Path) -> bool:
-    """Whether it holds a lock with a process id, and only what 0.1.0 wrote right after that."""
+    """Returns whether the directory has only what a failed start of version 0.1.0 leaves.
+
+    That is a lock with a process id, and perhaps the files that were written right after it.
+    """
     try:
         names = set(os.listdir(directory)) - {"genesis", "join.json.tmp", "run.spec.tmp"}
         return names == {"lock"} and bool(

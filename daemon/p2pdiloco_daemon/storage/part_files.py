@@ -1,11 +1,10 @@
-"""The files of a partly downloaded state.
+"""Stores a partly downloaded state in two files, so that a restart can resume the download.
 
-    VERSION.part     its bytes, each chunk at its offset
-    VERSION.chunks   the offsets and digests of the chunks written
+    VERSION.part     the state's bytes, each chunk at its offset
+    VERSION.chunks   the offsets and digests of the chunks that were written
 
-A chunk is written before its digest. One that fails its digest after a crash is fetched again.
-
-All calls block.
+A chunk is written before its digest. A chunk that does not match its digest after a crash is
+fetched again. All calls block.
 """
 
 import hashlib
@@ -24,10 +23,10 @@ from p2pdiloco_daemon.storage.files import (
 )
 
 _HEAD = struct.Struct("<4sQ32s")
-"""Begins VERSION.chunks: magic, bytes of the whole, digest of the state."""
+"""The start of VERSION.chunks: magic, length of the whole state, and the state's digest."""
 _MAGIC = b"PDP1"
 _NOTE = struct.Struct("<QI16s")
-"""Follows for each chunk: its offset, its bytes, its digest."""
+"""The entry of each chunk, after the head: its offset, its length and its digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +45,7 @@ class PartFiles:
         self._folders = folders
 
     def begin(self, fragment: int, part: PartInfo) -> None:
-        """Starts the files of a download, in place of the fragment's earlier one."""
+        """Creates the files of a new download, and removes those of the fragment's earlier one."""
         self.drop(fragment)
         notes = self._notes(fragment, part.version)
         digest = bytes.fromhex(part.state_digest)
@@ -55,7 +54,10 @@ class PartFiles:
             notes.write_bytes(_HEAD.pack(_MAGIC, part.num_bytes, digest))
 
     def save_chunk(self, fragment: int, version: int, offset: int, chunk: Buffer) -> None:
-        """Saves a chunk without syncing: a power cut only costs fetching it again."""
+        """Saves a chunk without syncing it.
+
+        After a power cut, the chunk is merely fetched again.
+        """
         body = self._body(fragment, version)
         note = _NOTE.pack(offset, len(chunk), _chunk_digest(chunk))
         with disk_access(body):

@@ -1,4 +1,7 @@
-"""Reads back what `lineage_log` has written. All calls block."""
+"""Restores a fragment from the snapshot and the merges that `lineage_log` has written.
+
+All calls block.
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -33,8 +36,11 @@ def replay(
     replica: Replica,
     on_merge: Callable[[Record, Buffer], None],
 ) -> Chain:
-    """Replays the log into the replica, and returns the chain of its records. Raises PeerError if
-    the snapshot is not of this run. An invalid merge ends it with a warning."""
+    """Replays a stored log into the replica, and returns the chain of its records.
+
+    Raises PeerError if the snapshot is not of this run. An invalid merge only ends the replay, with
+    a warning. `on_merge` is called with each merge that was applied.
+    """
     chain = _chain_at(stored, run_id, genesis_digest, signer)
     replica.put(stored.state)
     try:
@@ -52,21 +58,26 @@ def replay(
 
 
 class SavedHead(NamedTuple):
+    """The newest version of a fragment on disk, with its lineage's weight and digest."""
+
     version: int
     weight: Weight
     digest: str
 
 
 def saved_heads(directory: Path) -> Iterator[SavedHead]:
-    """Yields the newest readable head of each fragment of the model that an export would take,
-    which is the fallback while there is one. It verifies no record."""
+    """Yields the newest readable head of each fragment, without verifying any record.
+
+    The heads are those of the model that an export would take, which is the fallback while there is
+    one.
+    """
     for current in sorted(directory.glob("fragments/[0-9]*")):
         kept = directory / FALLBACK / current.relative_to(directory)
         folder = kept if kept.exists() else current
         files = [p for p in folder.glob("*") if p.suffix in (".snapshot", ".merge")]
         versions = sorted(((int(p.stem), p) for p in files if p.stem.isdecimal()), reverse=True)
         for version, path in versions:
-            with suppress(P2PDilocoError, ValueError):  # a running node may have pruned it
+            with suppress(P2PDilocoError, ValueError):  # A running node may have pruned the file.
                 yield _head_of(read_head(path, int(folder.name), version))
                 break
 
@@ -110,10 +121,13 @@ def _chain_at(stored: StoredFragment, run_id: str, genesis_digest: str, signer: 
 
 
 def _connected_to(record: Record, earlier: Sequence[bytes]) -> list[Record]:
-    """Returns `record` after its unbroken run of ancestors in `earlier`, oldest first. They account
-    for tokens that were merged since the ledger was saved, and locate forks."""
+    """Returns the unbroken line of `record`'s ancestors in `earlier`, followed by `record`.
+
+    The ancestors account for tokens that were merged since the ledger was saved, and let the core
+    find where a fork began.
+    """
     connected = [record]
-    with suppress(PeerError):  # what does not read ends the chain as well
+    with suppress(PeerError):  # An unreadable record ends the line too.
         for packed in reversed(earlier[-(RECORDS_KEPT - 1) :]):
             before = unpack_record(packed)
             if before.digest != connected[-1].parent:

@@ -1,4 +1,4 @@
-"""The contributions held for the rounds that this node runs, and their merges."""
+"""Holds the contributions of the rounds that this node runs, and computes their merges."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -18,6 +18,8 @@ T = TypeVar("T")
 
 
 class Compute(Protocol):
+    """Runs a function in the worker thread, as `NodeStorage.compute` does."""
+
     def __call__(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
 
 
@@ -33,7 +35,7 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """A merge made here and not committed yet."""
+    """A merge that this node has computed, but not committed yet."""
 
     payload: bytes
     digest: str
@@ -44,6 +46,8 @@ class Merge:
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
+    """A checked contribution, as its raw bytes and as a vector that can be decoded."""
+
     payload: Buffer
     delta: EncodedVector
 
@@ -53,8 +57,9 @@ class OpenRound:
     """The contributions pulled for a round, and then its merge."""
 
     pulled: dict[tuple[PeerId, str], Pulled] = field(default_factory=dict)
-    """The contributions, by peer and, in a robust run, digest. A late pull of an earlier opening
-    must not replace the payload that the record names, or an audit would convict this node."""
+    """The contributions by peer and digest, which is empty unless the run is robust. The digest
+    keeps a late pull, from an earlier opening of the round, from replacing the payload that the
+    record names. An audit would then convict this node."""
     merge: Merge | None = None
     aggregate: Prepared | None = None
 
@@ -66,7 +71,10 @@ class OpenRound:
 
 
 class Rounds:
-    """The open rounds. `compute` runs their arithmetic in the worker thread."""
+    """The rounds that are open at this node.
+
+    `compute` runs their arithmetic in the worker thread.
+    """
 
     def __init__(self, replica: Replica, compute: Compute) -> None:
         self._replica, self._compute = replica, compute
@@ -88,7 +96,8 @@ class Rounds:
         return digest
 
     async def digest(self, payload: Buffer) -> str:
-        """Returns what a record calls a contribution, which is empty unless the run is robust."""
+        """Returns the digest by which a record names a contribution, or "" unless the run is
+        robust."""
         return await self._compute(payload_digest, payload) if self._replica.is_robust else ""
 
     async def aggregate(
@@ -102,6 +111,7 @@ class Rounds:
         return round_.aggregate
 
     def aggregated(self, round_id: RoundId) -> Prepared | None:
+        """Returns the result of `aggregate` for this round, if there is one."""
         round_ = self.running.get(round_id)
         return round_.aggregate if round_ else None
 
@@ -113,8 +123,11 @@ class Rounds:
         norm_limit: float = 0.0,
         rate: float | None = None,
     ) -> Merge:
-        """Merges the contributions of `parts`, weighted by their counters, without committing. A
-        sparse result is cut to `density`, by default the spec's `merge_density`."""
+        """Merges the contributions of `parts`, weighted by their steps and tokens, without
+        committing.
+
+        A sparse result is cut to `density`, which by default is the spec's `merge_density`.
+        """
         round_ = self._round(round_id)
         deltas = round_.deltas(parts)
         round_.merge = await self._compute(
@@ -137,7 +150,10 @@ def make_merge(
     norm_limit: float,
     rate: float | None,
 ) -> Merge:
-    """Merges and applies, without changing the replica. This belongs in the worker thread."""
+    """Computes a merge and its state, without changing the replica.
+
+    Call it in the worker thread.
+    """
     p = round_id.fragment
     if replica.is_robust:
         merged = replica.merge_robustly(p, deltas, parts, density, norm_limit)
@@ -157,7 +173,10 @@ def make_aggregate(
     parts: Sequence[Contributor],
     density: float | None,
 ) -> Prepared:
-    """Merges a group into one contribution with the summed counters, in the worker thread."""
+    """Merges a group into one contribution with the sum of their steps and tokens.
+
+    Call it in the worker thread.
+    """
     p = round_id.fragment
     if replica.is_robust:
         payload = replica.aggregate_robustly(p, deltas, parts, density)

@@ -1,7 +1,8 @@
-"""Lets another process ask a running node to flush its deferred writes.
+"""Lets another process, such as an export, ask a running node to flush its deferred writes.
 
-A node with deferred writes keeps the file DIR/fragments/unsaved. A reader renames it, and the node
-renames it back after the flush. Without the file, the disk is up to date. All calls block.
+A node with deferred writes creates the file DIR/fragments/unsaved. The other process asks by
+renaming that file, and the node renames it back after the flush. If the file does not exist, the
+disk is up to date. All calls block.
 """
 
 import time
@@ -16,6 +17,8 @@ POLL_S = 0.2
 
 
 class SaveRequest:
+    """Both sides of the request. A reader calls `ask`, and the node `offer` and `answer`."""
+
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._offer = directory / "fragments" / "unsaved"
@@ -28,13 +31,14 @@ class SaveRequest:
 
     @property
     def is_open(self) -> bool:
+        """Whether a flush has been asked for, and not answered yet."""
         return self._request.exists()
 
     def ask(self, timeout_s: float = SAVE_S) -> bool:
         """Asks the node to flush, and returns whether it has in time."""
         deadline = time.monotonic() + timeout_s
         try:
-            with suppress(FileNotFoundError):  # another reader has asked
+            with suppress(FileNotFoundError):  # Another reader has already asked.
                 self._offer.rename(self._request)
         except OSError:
             return False
@@ -45,8 +49,10 @@ class SaveRequest:
         return True
 
     def offer(self) -> None:
+        """Shows readers that this node has deferred writes."""
         if not (self._offer.exists() or self.is_open):
             self._offer.touch()
 
     def answer(self) -> None:
+        """Tells the readers that the flush is done."""
         self._request.replace(self._offer)

@@ -1,9 +1,11 @@
 """Allocates large buffers in scratch files, for a node that is short of memory.
 
-Each is a private mapping of an unnamed file in the node's directory, so a crash leaves nothing
-behind. `release` copies written pages to the file and drops them, and the kernel reads them back on
-demand. That costs a write for each merge. The file is never written through the mapping, so a full
-disk cannot raise SIGBUS: the bytes just stay in memory. All calls block.
+Each buffer is a private mapping of an unnamed file in the node's directory, so a crash leaves
+nothing behind. `release` copies the written pages to the file and drops them from memory, and the
+kernel reads them back on demand. That costs one write for each merge.
+
+The file is never written through the mapping. A full disk therefore cannot raise SIGBUS, and the
+bytes just stay in memory. All calls block.
 """
 
 import logging
@@ -21,10 +23,10 @@ import numpy.typing as npt
 from p2pdiloco.optim.paging import Allocator, PagedBuffer, buffer_of
 
 LARGE_BYTES = 8 << 20
-"""The state of a fragment with a million parameters; less is not worth a file."""
+"""The smallest buffer that is worth a file: the state of a fragment with a million parameters."""
 
 IS_SUPPORTED = sys.platform == "linux"
-"""Elsewhere MADV_DONTNEED does not drop private pages."""
+"""Only on Linux does MADV_DONTNEED drop the pages of a private mapping."""
 
 _BLOCK_BYTES = 1 << 18
 """The unit of `release`, a multiple of every page size."""
@@ -38,14 +40,15 @@ class Scratch(Allocator):
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory if IS_SUPPORTED else None
         self._files: dict[_File, weakref.ref[_Mapping]] = {}
-        """Closed by a later `allocate`: a buffer often dies on the event loop, and closing its file
-        waits for the disk."""
+        """Each file, and the buffer that uses it. A later `allocate` closes the files of dead
+        buffers. A buffer often dies on the event loop, where closing its file would wait for the
+        disk."""
         self._lock = threading.Lock()
         self._has_warned = False
 
     @property
     def num_bytes(self) -> int:
-        """The size of its files on disk."""
+        """The total size of the scratch files."""
         return sum(file.num_bytes for file in list(self._files))
 
     def allocate(self, num_bytes: int) -> npt.NDArray[np.uint8]:
@@ -62,13 +65,14 @@ class Scratch(Allocator):
     def _put(
         self, values: npt.NDArray[np.float32], start: int, part: npt.NDArray[np.float32]
     ) -> None:
-        """Writes straight to the file, which spares a page fault and two copies for each page."""
+        """Writes values straight to the file, which saves a page fault and two copies per page."""
         mapping = buffer_of(values)
         file = mapping.file if isinstance(mapping, _Mapping) else None
         if not (file and file.keep(4 * start, part.data.cast("B"))):
             super()._put(values, start, part)
 
     def _map(self, directory: Path, num_bytes: int) -> "_Mapping":
+        """Returns a mapping of a new file, and closes the files that are no longer in use."""
         with self._lock:
             self._files = {file: user for file, user in self._files.items() if user() is not None}
             file = _File(directory, num_bytes)
@@ -80,7 +84,7 @@ class Scratch(Allocator):
 
 
 def is_large(num_bytes: int) -> bool:
-    """Whether a buffer of this size is worth keeping out of memory."""
+    """Returns whether a buffer of this size is worth keeping out of memory."""
     return num_bytes >= LARGE_BYTES
 
 
@@ -98,7 +102,10 @@ class _File:
         weakref.finalize(self, os.close, self.fd)
 
     def keep(self, offset: int, blocks: memoryview) -> bool:
-        """Writes whole blocks unless they were written before. False if the disk refuses."""
+        """Writes whole blocks unless they were written before.
+
+        Returns whether they are in the file.
+        """
         if offset not in self._written and not self._has_failed:
             try:
                 if os.pwrite(self.fd, blocks, offset) == len(blocks):
@@ -110,10 +117,12 @@ class _File:
 
 
 class _Mapping(mmap.mmap, PagedBuffer):
+    """A private mapping of a scratch file, whose blocks can be dropped from memory."""
+
     file: _File
 
     def release(self, start: int, stop: int) -> None:
-        """Drops the blocks that lie wholly between these offsets."""
+        """Moves the blocks that lie wholly between these offsets from memory to the file."""
         for offset in range(start + -start % _BLOCK_BYTES, stop, _BLOCK_BYTES):
             block = memoryview(self)[offset : offset + _BLOCK_BYTES]
             if offset + len(block) <= stop and self.file.keep(offset, block):

@@ -11,12 +11,14 @@
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
     DIR/fragments/fallback             the log before a trial or change of lineage, see `fallback`
 
-Restart and join both take the newest readable snapshot and apply the merges after it. Writes are
-atomic. A damaged file fails its digests and is skipped with a warning: an older snapshot and a
-longer replay give the same state. Disk use is bounded by 2 snapshots (3 in a robust run) and the
-merges since the oldest (sparse ones: up to two states' worth), plus what is leased or pinned.
+A restart and a join both take the newest readable snapshot, and apply the merges after it. Writes
+are atomic. A damaged file fails its digests and is skipped with a warning, because an older
+snapshot and a longer replay give the same state.
 
-All calls block; the shell makes them in a thread. Records are opaque bytes here.
+Each fragment keeps 2 snapshots, or 3 in a robust run, and the merges since the oldest of them.
+Sparse merges take up to the size of two states. Leased and pinned versions come on top of that.
+
+All calls block, so the shell makes them in a thread. Records are opaque bytes here.
 """
 
 import json
@@ -64,20 +66,20 @@ from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
 SNAPSHOT_PERIOD = 4
-"""Dense merges between two snapshots."""
+"""The number of dense merges between two snapshots."""
 SNAPSHOTS_KEPT = 2
 LEASED_MAX = 2
-"""Old snapshots of a fragment kept for readers, beside the newest two."""
+"""The most old snapshots of a fragment that are kept for leases, beside the newest two."""
 
 FALLBACK = Path("fragments", "fallback")
 UNFINISHED_FALLBACK = FALLBACK.with_suffix(".tmp")
-"""A fallback that is being made or removed."""
+"""The name that the fallback's folder has while it is being made or removed."""
 
 _OF_LOG = re.compile(r"\d{10}\.(snapshot|merge)|records")
 _HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records|average)\.tmp")
 
 _RECORD_HEAD = struct.Struct("<QI")
-"""In the body of `records`: version and bytes of the record that follows."""
+"""Precedes each record in the body of the file `records`, with its version and its length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +100,8 @@ class StoredFragment:
     """The record of the merge that made `state`; None at genesis."""
     merges: tuple[StoredMerge, ...]
     earlier: tuple[bytes, ...] = ()
-    """Records below `record`, oldest first, one for each version; not `record`. The caller checks
-    that they lead to it."""
+    """The records before `record`, one for each version, oldest first. The caller must check that
+    they lead to `record`."""
 
 
 class Store:
@@ -116,9 +118,9 @@ class Store:
     ) -> None:
         """Opens the directory, removes half-written files, and restores a fallback if there is one.
 
-        `read_only` changes nothing, and works beside a running daemon. With `is_locked` the caller
-        holds `lock_directory`. Raises UserError if another daemon has it, and StoreError if it is
-        not writable.
+        A `read_only` store changes nothing, and works beside a running daemon. `is_locked` says
+        that the caller already holds `lock_directory`. Raises UserError if another daemon has the
+        directory, and StoreError if it is not writable.
         """
         self.directory = directory
         self.num_bytes_written = 0
@@ -174,12 +176,15 @@ class Store:
         depth: int = 0,
         pinned: range = range(0),
     ) -> None:
-        """Saves a state with its record, then prunes older files.
+        """Saves a state with its record, and then prunes older files.
 
-        Merges after `leased` versions are kept, as are the snapshots of the first `LEASED_MAX`.
-        `missed` are the records of merges that could not be written, by version. The newest
-        `num_merges_kept` merges stay even if no snapshot precedes them. One more snapshot stays if
-        the others reach back fewer than `depth` versions. So do the `versions_to_pin`.
+        `missed` has the records of merges that could not be written, by version. They are saved
+        too. The newest snapshots and the merges after them are kept, and so are:
+
+        - the merges after each `leased` version, and the snapshots of the first `LEASED_MAX`;
+        - the newest `num_merges_kept` merges, even if no snapshot precedes them;
+        - one more snapshot, if the others reach back fewer than `depth` versions;
+        - the `pinned` merges, and the snapshot at the start of that range.
         """
         self._write_snapshot(state, record)
         if missed:
@@ -196,11 +201,12 @@ class Store:
         missed: Mapping[int, bytes] = MappingProxyType({}),
         keeps_past: bool = False,
     ) -> None:
-        """Restarts the log at this state, after another lineage won or our state was damaged.
+        """Restarts the log at this state, after another lineage has won or our state was damaged.
 
-        Saved and `missed` records older than `earlier` are kept, as are merges whose records are in
-        `following`. With `keeps_past`, so are the snapshots and merges that led to this state. A
-        crash leaves either the old log or this state.
+        `earlier` has the records that lead to the state, and `following` those that come next.
+        Saved and `missed` records that are older than `earlier` are kept, as are the merges whose
+        records are in `following`. With `keeps_past`, so are the snapshots and merges that led to
+        this state. A crash leaves either the old log or this state.
         """
         p = state.fragment
         known = self._records(p) | dict(missed)
@@ -220,7 +226,8 @@ class Store:
                     self._path(p, version, "merge").unlink()
 
     def link_log(self, fragment: int, records: Mapping[int, bytes], other: "Store") -> None:
-        """Hard-links the files of these records into `other`, if the file system can."""
+        """Hard-links the snapshots and merges of these records into `other`, if that is
+        supported."""
         p, made = fragment, {0: b"", **records}
         paths = [
             self._path(p, version, kind)
@@ -228,18 +235,21 @@ class Store:
             for version in self._versions(p, kind)
             if self._has(p, version, kind, made)
         ]
-        with suppress(OSError):  # the caller looks at what has arrived
+        with suppress(OSError):  # The caller checks which files were linked.
             for path in (*paths, self._fragments[p] / "records"):
                 (other._fragments[p] / path.name).hardlink_to(path)
 
     def leads_to(self, fragment: int, version: int) -> bool:
-        """Whether the newest snapshot and the merges after it reach that version."""
+        """Returns whether the newest snapshot and the merges after it reach that version."""
         snapshots, merges = self._versions(fragment, "snapshot"), self._versions(fragment, "merge")
         return bool(snapshots) and set(range(snapshots[-1] + 1, version + 1)) <= set(merges)
 
     def end_fallback(self, restored: Iterable[int]) -> None:
-        """Restores the log of the fragments `restored` from the fallback, and removes that. It
-        needs no free space, and can be repeated after a crash."""
+        """Restores the logs of the fragments in `restored` from the fallback, and removes the
+        fallback.
+
+        This needs no free space, and can be repeated after a crash.
+        """
         folder, unfinished = self.directory / FALLBACK, self.directory / UNFINISHED_FALLBACK
         shutil.rmtree(unfinished, ignore_errors=True)
         with disk_access(folder):
@@ -250,7 +260,8 @@ class Store:
         shutil.rmtree(unfinished, ignore_errors=True)
 
     def _has(self, fragment: int, version: int, kind: str, records: Mapping[int, bytes]) -> bool:
-        """Whether that file was made by the record of its version in `records`."""
+        """Returns whether the file of this version exists, and holds the record that `records`
+        has."""
         entry = self._entry(fragment, version, kind) if version in records else None
         return entry is not None and entry.record == records[version]
 
@@ -270,8 +281,12 @@ class Store:
         self._write(path, head, [payload])
 
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
-        """Whether a snapshot is due: at multiples of `every` (by default `SNAPSHOT_PERIOD`), which
-        all donors share; if the newest is older than that; or if a merge after it is missing."""
+        """Returns whether a snapshot is due at this version.
+
+        One is due at each multiple of `every`, so that all donors have the same versions. One is
+        also due if the newest snapshot is that many versions old, or if a merge after it is
+        missing. `every` is `SNAPSHOT_PERIOD` by default.
+        """
         every = every or SNAPSHOT_PERIOD
         newest = self._versions(fragment, "snapshot")[-1:]
         if not newest or version % every == 0:
@@ -281,8 +296,11 @@ class Store:
         return since >= every or len(merges) < since
 
     def load(self, fragment: int) -> StoredFragment | None:
-        """Returns the newest readable snapshot and the merges after it, or None. Damaged files are
-        logged. The caller checks the records and the resulting digests."""
+        """Returns the newest readable snapshot and the merges after it, or None if there is none.
+
+        Damaged files are logged and skipped. The caller must check the records, and the digests of
+        the states that they lead to.
+        """
         for version in reversed(self._versions(fragment, "snapshot")):
             entry = self._entry(fragment, version, "snapshot")
             state = self._state(fragment, entry) if entry else None
@@ -306,8 +324,11 @@ class Store:
         return self._state(fragment, entry) if entry and entry.digest == digest else None
 
     def state_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
-        """Locates a packed state, or returns None if it is missing or damaged. It is verified only
-        the first time, since a large state is requested in a thousand pieces."""
+        """Returns where a packed state lies in its file, or None if it is missing or damaged.
+
+        The state is verified only the first time, because a large one is requested in a thousand
+        pieces.
+        """
         entry = self._entry(fragment, version, "snapshot")
         if entry is None or entry.digest != digest:
             return None
@@ -318,7 +339,7 @@ class Store:
         return FilePart(entry.path, entry.body_offset, entry.body_bytes)
 
     def merge_part(self, fragment: int, version: int, digest: str) -> FilePart | None:
-        """Locates a merge payload, like `state_part`."""
+        """Returns where a merge payload lies in its file, as `state_part` does for a state."""
         entry = self._entry(fragment, version, "merge")
         if entry is None or entry.digest != digest:
             return None
@@ -367,6 +388,11 @@ class Store:
         reach: int | None,
         pinned: range,
     ) -> None:
+        """Prunes a fragment's snapshots and merges by the rules of `save_snapshot`.
+
+        Merges after `kept_after` stay. If the newest snapshots do not reach back to version
+        `reach`, one more stays. The records of pruned merges move to the file `records`.
+        """
         snapshots = self._versions(fragment, "snapshot")
         older, newest = snapshots[:-SNAPSHOTS_KEPT], snapshots[-SNAPSHOTS_KEPT:]
         if reach is not None and newest[0] > reach:
@@ -407,7 +433,7 @@ class Store:
         self._write(self._fragments[fragment] / "records", head, [body])
 
     def _entry(self, fragment: int, version: int, kind: str) -> Entry | None:
-        """Returns a file's head, or None if it is missing. A damaged one is logged too."""
+        """Returns a file's head, or None if the file is missing or damaged. Damage is logged."""
         return self._read_entry(self._path(fragment, version, kind), fragment, version)
 
     def _read_entry(self, path: Path, fragment: int, version: int) -> Entry | None:
@@ -451,7 +477,10 @@ class Store:
 
 
 def _replace_log(folder: Path, kept: Path) -> None:
-    """Moves `kept`, if it exists, to `folder`, whose average and partial downloads stay."""
+    """Replaces the log in `folder` by the one in `kept`, if that exists.
+
+    The folder's average and partial downloads are preserved.
+    """
     if not kept.exists():
         return
     for path in list(folder.glob("*")):

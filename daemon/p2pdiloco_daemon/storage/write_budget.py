@@ -8,17 +8,18 @@ from functools import partial
 
 DAY_S = 86_400
 BYTES_PER_DAY = 50_000_000_000
-"""The default. A consumer SSD of 1 TB is rated for about 600 TB; this takes 3 % of that a year."""
+"""The default budget. A consumer SSD of 1 TB is rated for about 600 TB of writes, and this takes
+3 % of that in a year."""
 
 LINEAGE_SHARE = 0.6
-"""For merges, snapshots and averages. Fragments divide it by size."""
+"""The share for merges, snapshots and averages, which the fragments divide by their sizes."""
 CHECKPOINT_SHARE = 0.25
-"""For a member's inner checkpoint, or the bootstrap peer's best model and kept states."""
+"""The share for a member's inner checkpoint, or the bootstrap peer's best model and kept states."""
 LEDGER_SHARE = 0.1
-"""For the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
+"""The share for the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 
 CAPACITY_S = 3600.0
-"""A bucket holds this long's worth of its share, or its largest write if that is more."""
+"""A bucket can save up its share for this long, or for its largest write if that takes longer."""
 FILE_BYTES = 16_384
 """The metadata and journal blocks that a synced file costs beside its content."""
 
@@ -26,14 +27,19 @@ Clock = Callable[[], float]
 
 
 def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> float:
-    """Returns how long a share of the budget takes to allow this write. `limit` is the user's
-    budget in bytes a day."""
+    """Returns the seconds in which a share of the budget earns a write of `num_bytes`.
+
+    `limit` is the user's own budget in bytes a day, if there is one.
+    """
     return DAY_S * num_bytes / (share * (limit or BYTES_PER_DAY))
 
 
 class TokenBucket:
-    """Rate-limits the writes of one share of the budget. Only one thread may `spend`. It starts
-    full, less two of its largest writes, which a node's start takes."""
+    """Limits the rate of the writes that belong to one share of the budget.
+
+    The bucket starts full, less two of its largest writes, which stand for what a node writes at
+    its start. Only one thread may call `spend`.
+    """
 
     def __init__(
         self, share: float, largest_bytes: int, clock: Clock, limit: int | None = None
@@ -42,6 +48,7 @@ class TokenBucket:
         largest_s = self._seconds_for(largest_bytes)
         self._capacity_s = max(CAPACITY_S, largest_s)
         self._empty_at = clock() - max(0.0, CAPACITY_S - 2 * largest_s)
+        """The time at which the bucket was empty, or will be if it is overdrawn."""
 
     def allows(self, num_bytes: int = 0) -> bool:
         return self._clock() - self._empty_at >= self._seconds_for(num_bytes)
