@@ -1,5 +1,6 @@
-"""The node's side of the network: its host, and requests to peers.
+"""The node's side of the network: its libp2p host, and its requests to peers.
 
-`network.py` keeps the node on the network, and `client.py` makes its requests. A large body comes
-from several donors at once by `download.py`, and `checked_fetch.py` finds who sent wrong bytes.
+`network.py` keeps the node on the network, and `client.py` makes its requests. `download.py`
+fetches a large body from several donors at once, and `checked_fetch.py` verifies it and finds out
+who sent wrong bytes.
 """

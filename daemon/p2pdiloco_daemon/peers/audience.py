@@ -1,4 +1,8 @@
-"""Tells who can reach a host at its addresses: anybody, or only neighbours."""
+"""Works out a host's *audience*: who can reach it at its addresses.
+
+That may be anybody, only machines on the same networks, or only this machine. Commands say so when
+they print an invite or a relay's ticket.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -12,9 +16,10 @@ from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel
 
 MAPPING_S = 11.0
-"""p2pd looks for a router that speaks UPnP or NAT-PMP for 10 s."""
+"""The longest wait for a port mapping. p2pd looks for a router with UPnP or NAT-PMP for 10 s."""
 RELAY_S = 40.0
-"""A relay restarts its network process when it is claimed, and is then dialed again."""
+"""The longest wait for a relay, which restarts its network process when it is claimed, and must
+then be dialed again."""
 QUIET_S = 4.0
 """A tunnel usually reaches its relay within this time, so only a longer wait is mentioned."""
 POLL_S = 0.5
@@ -22,22 +27,29 @@ POLL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Audience:
+    """Who can reach a host, and at which addresses."""
+
     addresses: tuple[str, ...]
     """The host's multiaddrs, for an invite or a ticket."""
     is_open: bool
-    """Whether one of them is a public IPv4 address or a name, ours or a relay's, or a relay has
-    accepted the host's tunnel."""
+    """Whether anybody can reach the host. That needs a public IPv4 address or a DNS name, the
+    host's own or a relay's, or a relay that has accepted the host's tunnel."""
     endpoints: frozenset[str]
-    """Those as HOST:PORT, or else all."""
+    """The open addresses as HOST:PORT, and any relay URLs. If none is open, all direct
+    addresses."""
     words: str
+    """The audience in words for people."""
 
     @property
     def is_local(self) -> bool:
+        """Whether only this machine can reach the host."""
         return all(map(multiaddrs.is_loopback, self.addresses))
 
     def outdates(self, earlier: "Audience") -> bool:
-        """Whether an invite with the earlier addresses misses people who could join now, or
-        promises what no longer holds."""
+        """Returns whether an invite with the `earlier` addresses should be replaced.
+
+        That is so if it misses people who could join now, or promises access that no longer works.
+        """
         if self.is_open and earlier.is_open:
             return not self.endpoints & earlier.endpoints
         return self.is_open != earlier.is_open or not self.endpoints <= earlier.endpoints
@@ -46,7 +58,11 @@ class Audience:
 def audience_of(
     addresses: Sequence[str], is_dialable: bool | None, local: Iterable[interfaces.Interface]
 ) -> Audience:
-    """Judges the addresses. `is_dialable` is the result of a dial-back, if there was one."""
+    """Returns the audience of these addresses.
+
+    `is_dialable` is the result of a peer's attempt to dial this host, or None if there was none.
+    `local` supplies the names of the machine's networks.
+    """
     addresses = tuple(addresses[:BOOTSTRAPS_MAX])
     direct = [address for address in addresses if not multiaddrs.is_relayed(address)]
     relays = _endpoints(a for a in addresses if a not in direct and _is_open(a))
@@ -75,7 +91,10 @@ def with_tunnel(audience: Audience, tunnel: Tunnel | None) -> Audience:
 
 
 async def present_audience(host: Host, direct_only: bool = False) -> Audience:
-    """A relay is of use at its direct addresses only. Raises OSError if p2pd is gone."""
+    """Returns the host's audience now. Raises OSError if p2pd is gone.
+
+    `direct_only` is for a relay, which is of use only at its direct addresses.
+    """
     addresses = await host.entry_addresses()
     if direct_only:
         addresses = [address for address in addresses if not multiaddrs.is_relayed(address)]
@@ -86,8 +105,11 @@ async def present_audience(host: Host, direct_only: bool = False) -> Audience:
 async def wait_for_audience(
     host: Host, say: Callable[[str], None], relays: Sequence[str] = (), direct_only: bool = False
 ) -> Audience:
-    """Waits for some seconds until the `relays` serve the host, or else until a relay has
-    accepted its tunnel or the router has mapped its port."""
+    """Waits for some seconds until the host's audience is known, and returns it.
+
+    With `relays`, it waits until all of them serve the host. Otherwise it waits until a relay has
+    accepted the host's tunnel, or the router has mapped its port. `say` tells the user of the wait.
+    """
     tunnel = host.tunnel if host.tunnel and host.tunnel.urls and not direct_only else None
 
     def is_settled(audience: Audience) -> bool:
@@ -112,6 +134,7 @@ async def wait_for_audience(
 
 
 def _neighbours(direct: Sequence[str], interface_names: dict[str, str]) -> str:
+    """Describes who can reach a host that has no open address."""
     if all(map(multiaddrs.is_loopback, direct)):
         return "only this machine"
     ipv6 = _endpoints(a for a in direct if a.startswith("/ip6") and multiaddrs.is_public(a))
@@ -125,12 +148,13 @@ def _neighbours(direct: Sequence[str], interface_names: dict[str, str]) -> str:
 
 
 def _is_open(address: str) -> bool:
+    """Returns whether an address has a DNS name or a public IPv4 address."""
     ip = multiaddrs.ip_of(address)
     return ip is None or (ip.version == 4 and ip.is_global)
 
 
 def _endpoints(addresses: Iterable[str]) -> list[str]:
-    """Returns HOST:PORT of each address; of a relayed one, the relay's."""
+    """Returns the distinct HOST:PORT of the addresses. A relayed address gives the relay's."""
     parts = ([*address.split("/"), "", "", "", ""][2:5] for address in addresses)
     found = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, _, port in parts)
     return list(dict.fromkeys(found))

@@ -1,4 +1,5 @@
-"""Measures the uplink, by the probes of `p2pdiloco.bandwidth.capacity`."""
+"""Measures the uplink's capacity by sending the probes that `p2pdiloco.bandwidth.capacity`
+plans."""
 
 import asyncio
 import logging
@@ -26,11 +27,11 @@ async def measure_capacity(
     announce: Callable[[float], None],
     num_served: Callable[[], int] = lambda: 0,
 ) -> None:
-    """Keeps measuring the uplink against `members`, and announces each new estimate in MB/s.
+    """Keeps measuring the uplink with probes to `members`, and announces each new estimate in MB/s.
 
-    An upload cap bounds the estimate at once. Probes continue under it: the link may be slower
-    still. A node that relays for `num_served` members probes as many at once. Far members are left
-    out: a probe would time their round trip.
+    An upload cap bounds the estimate at once. Probes continue under a cap, because the link may be
+    slower still. A node that relays for `num_served` members probes that many peers at once.
+    Distant members are not probed, because a probe would measure their round trip instead.
     """
     announced = 0.0
 
@@ -56,8 +57,11 @@ async def _measure_afresh(
     announce: Callable[[float], None],
     width: Callable[[], int],
 ) -> None:
-    """Announces bytes per second. Returns when the cap has changed, or twice as many peers can be
-    probed at once: the next regular probe may be hours away."""
+    """Runs a new meter, and announces its estimates in bytes per second.
+
+    It returns when the cap has changed, or when twice as many peers can be probed at once. The
+    caller then starts afresh, because the next regular probe may be hours away.
+    """
     meter, now = CapacityMeter(random.Random()), asyncio.get_running_loop().time
     allowed, first_width = uplink.allowed, width()
     while uplink.allowed == allowed and width() < 2 * first_width:
@@ -84,6 +88,8 @@ async def _measure_afresh(
 
 
 async def _run(probe: Probe, exchange: Exchange) -> None:
+    """Sends each upload that the probe asks for, and tells it how long the receivers took."""
+
     async def upload(peer: str, size: int, took_s: dict[str, float]) -> None:
         try:
             took_s[peer] = await exchange.time_upload(peer, size)

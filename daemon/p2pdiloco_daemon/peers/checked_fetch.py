@@ -1,4 +1,4 @@
-"""Checks a download against its digest, and finds who sent wrong bytes."""
+"""Verifies a download against its digest, and finds out which donors sent wrong bytes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -9,8 +9,8 @@ from p2pdiloco.errors import PayloadError, PeerError
 from p2pdiloco_daemon.peers.download import KEPT, Download, NotGathered
 
 Check = Callable[[bytearray | memoryview, str], object]
-"""Takes all bytes and the expected digest, and raises PeerError unless they match. It runs in a
-thread."""
+"""Verifies a whole body against the expected digest, and raises PeerError unless they match. It
+runs in a thread."""
 
 Gather = Callable[[Sequence[str], Download], Awaitable[None]]
 """Fills a download from these donors, or raises NotGathered."""
@@ -18,12 +18,12 @@ Gather = Callable[[Sequence[str], Download], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """Checked bytes, and how they came."""
+    """A verified body, and which donors it came from."""
 
     data: bytearray | memoryview
     bytes_by_donor: Mapping[str, int]
     invalid_senders: tuple[str, ...]
-    """Donors that sent other bytes than these under this digest."""
+    """The donors that sent wrong bytes for this digest."""
 
 
 def check_payload(data: bytearray | memoryview, digest: str) -> None:
@@ -34,7 +34,10 @@ def check_payload(data: bytearray | memoryview, digest: str) -> None:
 
 
 class CheckedFetch:
-    """Fetches one body from all donors together and, if that is wrong, from each alone."""
+    """Fetches a body from all donors together, and if the result is wrong, from one after another.
+
+    A correct body from a single donor then shows which chunks of the first attempt were wrong.
+    """
 
     def __init__(self, gather: Gather, digest: str, check: Check) -> None:
         self._gather_from, self._digest, self._check = gather, digest, check
@@ -43,7 +46,7 @@ class CheckedFetch:
         self.invalid_senders: list[str] = []
 
     async def run(self, donors: Sequence[str], together: Download) -> Fetched | None:
-        """Returns None if no donor gave the right bytes."""
+        """Returns the verified body, or None if no donor gave the right bytes."""
         if not await self._gather(donors, together):
             return None
         if await self._is_good(together):
@@ -59,6 +62,7 @@ class CheckedFetch:
         return None
 
     async def _gather(self, donors: Sequence[str], body: Download) -> bool:
+        """Fills `body` from the donors, and returns whether it is complete."""
         try:
             await self._gather_from(donors, body)
         except NotGathered as error:
@@ -67,6 +71,10 @@ class CheckedFetch:
         return True
 
     async def _is_good(self, body: Download) -> bool:
+        """Verifies a complete body.
+
+        If it is wrong and came from one donor, that donor is accused.
+        """
         try:
             await asyncio.to_thread(self._check, body.data, self._digest)
         except PeerError as error:

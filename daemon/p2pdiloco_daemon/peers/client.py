@@ -1,16 +1,15 @@
-"""The HTTP client of the peer API.
+"""The HTTP client of the peer API, whose server is `p2pdiloco_bootstrap.http.peer_api`.
 
-The server is `p2pdiloco_bootstrap.http.peer_api`.
+Every request has limits for connecting, for silence and for size, so every call ends. A peer that
+violates the protocol causes a PeerError. A peer that is dead, slow or busy, or that lacks what was
+asked for, causes an `ExchangeError`. That is an OSError, and the caller may try again or ask
+another peer.
 
-Every call ends: it has a limit for connecting, for silence and for size. What fails because a peer
-is dead, slow, busy or has not got it raises an `ExchangeError` (an OSError: try again or another);
-what a peer does against the protocol raises PeerError.
-
-ExchangeError
-├── Unreachable   no connection, or it broke, or nobody spoke in time
-├── Refused       answered no: `status` and the peer's words
-│   └── Busy      503: the same again in a second
-└── FetchFailed   none of several donors; `reasons` of each, and the `invalid_senders` among them
+    ExchangeError
+    ├── Unreachable   there is no connection, it broke, or the peer was silent for too long
+    ├── Refused       the peer answered with an error; see `status`
+    │   └── Busy      status 503: the request may be repeated in a moment
+    └── FetchFailed   none of several donors delivered; see `reasons` and `invalid_senders`
 """
 
 import asyncio
@@ -54,10 +53,12 @@ from p2pdiloco_daemon.peers.checked_fetch import Check, CheckedFetch, Fetched, c
 from p2pdiloco_daemon.peers.download import Download, gather_chunks
 
 CONNECT_TIMEOUT_S = 8.0
-"""A hung peer never answers. This and the timeouts below grow with the peer's round trip."""
+"""The time limit for connecting, which catches a hung peer. Like the timeouts below, it grows with
+the round trip to the peer."""
 
 MESSAGE_TIMEOUT_S = 8.0
-"""This includes connecting. The protocol repeats what matters."""
+"""The time limit for a message, including connecting. The protocol repeats a lost message that
+matters."""
 
 HANDED_TIMEOUT_S = 90.0
 """A peer has this long to check a body that we posted."""
@@ -66,7 +67,8 @@ IDLE_TIMEOUT_S = 10.0
 """A transfer fails after this long without a byte."""
 
 STREAM_IDLE_TIMEOUT_S = 4.0
-"""A stream fails sooner, because a whole branch of its tree waits, and others have the merge."""
+"""The same for a streamed merge. It is shorter because a whole branch of the tree is waiting, and
+other donors have the merge too."""
 
 BYTES_PER_S_MIN = 4 * 1024
 """A response times out after a minute plus its size at this rate."""
@@ -74,21 +76,23 @@ BYTES_PER_S_MIN = 4 * 1024
 SPEC_BYTES_MAX = 1 << 20
 
 CHUNKS_IN_FLIGHT_MAX = 8
-"""This bounds all fetches but those of states, which have slots of their own. More chunks would
-share a slow downlink until all time out."""
+"""The most chunks in flight over all fetches. More would share a slow downlink until all of them
+time out. Downloads of states have slots of their own."""
 
 BUSY_PAUSES_S = (0.1, 0.3, 1.0)
-"""A busy peer is asked for its contribution again after each of these, or the round loses it."""
+"""The pauses after which a busy peer is asked again for its contribution, which the round would
+otherwise lose."""
 
 _ANSWER_BYTES_MAX = 200
 """An error quotes at most this much of a peer's response."""
 
 _COUNTER_MAX = 2**50
+"""The largest number of steps or tokens that is accepted in a header."""
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A piece of the body at `path`."""
+    """A range of the body at `path`, which is fetched by one request."""
 
     path: str
     start: int
@@ -98,7 +102,7 @@ class Chunk:
     """The destination, which has the length of the piece."""
     idle_timeout_s: float
     progress: Callable[[int], None]
-    """To be called as bytes arrive, with their number so far."""
+    """Called whenever bytes arrive, with the number received so far."""
 
 
 class ExchangeError(ConnectionError):
@@ -106,11 +110,11 @@ class ExchangeError(ConnectionError):
 
 
 class Unreachable(ExchangeError):
-    """A connection that cannot be made, broke, or is silent."""
+    """The connection could not be made, or it broke, or the peer was silent."""
 
 
 class Refused(ExchangeError):
-    """The peer answered, with a refusal."""
+    """The peer answered with an HTTP error."""
 
     def __init__(self, peer: str, status: int, words: str) -> None:
         super().__init__(f"{peer} refused: {status} {words}")
@@ -122,7 +126,7 @@ class Busy(Refused):
 
 
 class FetchFailed(ExchangeError):
-    """No donor gave the bytes wanted."""
+    """No donor gave the requested body. `reasons` has each donor's last failure."""
 
     def __init__(
         self, path: str, reasons: Mapping[str, str], invalid_senders: Sequence[str]
@@ -137,7 +141,7 @@ class FetchFailed(ExchangeError):
 
 
 class Exchange:
-    """Asks peers, over the session of a host; `url` says where a peer's paths are."""
+    """Makes requests to peers. `url` turns a peer's id and a path into a URL for `session`."""
 
     def __init__(
         self,
@@ -151,14 +155,17 @@ class Exchange:
         self._url = url
         self._slots = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
         self.arriving: dict[str, Download] = {}
-        """The bodies that are being gathered, by path."""
+        """The downloads in progress, by path."""
 
     def path_s(self, peer: str) -> float:
-        """Returns the shortest recent ping to the peer, or 0."""
+        """Returns the shortest recent round trip to the peer, or 0 if none is known."""
         return self._traffic.round_trips.least(peer)
 
     async def send(self, peer: str, message: bytes) -> None:
-        """Delivers a message into the peer's inbox; returns when it lies there."""
+        """Sends a message, and returns when it is in the peer's inbox.
+
+        The time that this takes is reported to the uplink as a sample of its delay.
+        """
         if len(message) > MESSAGE_BYTES_MAX:
             raise ValueError(f"a message has at most {MESSAGE_BYTES_MAX} bytes, got {len(message)}")
         timeout_s = self._traffic.round_trips.timeout_s(peer, MESSAGE_TIMEOUT_S)
@@ -175,13 +182,16 @@ class Exchange:
         self._traffic.up["message"] += len(message)
 
     async def hand(self, peer: str, path: str, body: bytes) -> None:
-        """Gives the peer a body, piece by piece; returns when it has taken it."""
+        """Posts a large body to the peer, and returns when the peer has accepted it."""
         headers = {"Content-Length": str(len(body))}
         timeout = self._timeout(peer, len(body), HANDED_TIMEOUT_S)
         await self._post(peer, path, self._pieces(_kind(path), body), timeout, headers)
 
     async def time_upload(self, peer: str, num_bytes: int) -> float:
-        """Sends filler past the token bucket, and returns the seconds until the peer had it all."""
+        """Sends filler bytes as a probe, and returns the seconds until the peer had read them all.
+
+        The probe bypasses the uplink's token bucket.
+        """
         now = asyncio.get_running_loop().time
         timeout = aiohttp.ClientTimeout(total=UPLOAD_TIMEOUT_S)
         tail = secrets.token_bytes(min(num_bytes, RECEIPT_BYTES))
@@ -236,7 +246,10 @@ class Exchange:
         return data
 
     async def stream(self, peer: str, path: str, body: GrowingBody) -> None:
-        """Fills `body` from one response, unchecked, and releases its bytes as they arrive."""
+        """Fills `body` from a single response, unverified.
+
+        Its readers get the bytes as they arrive.
+        """
         timeout = self._timeout(peer, body.num_bytes, STREAM_IDLE_TIMEOUT_S)
         async with self._request("GET", peer, path, timeout) as response:
             await self._receive(peer, response, memoryview(body.data), _kind(path), body.grow_to)
@@ -252,11 +265,11 @@ class Exchange:
         idle_timeout_s: float = IDLE_TIMEOUT_S,
         body: Download | None = None,
     ) -> Fetched:
-        """Downloads and checks the body at `path` from several donors, or raises FetchFailed.
+        """Downloads the body at `path` from several donors, and verifies it. Raises FetchFailed.
 
-        What `body` has already is not asked for again, and what arrives stays in it. If what came
-        together is wrong, each donor is asked for all of it, one after the other, and `body` is of
-        no more use.
+        If `body` is given, the chunks that it already has are not requested again, and new ones are
+        kept in it. If the assembled body is wrong, each donor in turn is asked for all of it, and
+        `body` is of no further use.
         """
         if not donors and not (body and body.is_whole):
             raise FetchFailed(path, {}, ())
@@ -277,7 +290,10 @@ class Exchange:
         body: Download,
         idle_timeout_s: float = IDLE_TIMEOUT_S,
     ) -> None:
-        """Fills `body`, unchecked; NotGathered when all donors have failed."""
+        """Fills `body` from the donors, unverified.
+
+        Raises NotGathered if all of them have failed.
+        """
 
         async def fetch(
             donor: str, start: int, place: memoryview, progress: Callable[[int], None]
@@ -293,7 +309,7 @@ class Exchange:
             self.arriving.pop(path, None)
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
-        """Puts the chunk into its place."""
+        """Requests one chunk from a donor, and writes it to `chunk.place`."""
         start, stop = chunk.start, chunk.start + len(chunk.place)
         asked = {"Range": f"bytes={start}-{stop - 1}"}
         timeout = self._timeout(donor, len(chunk.place), chunk.idle_timeout_s)
@@ -308,12 +324,13 @@ class Exchange:
                 await self._receive(donor, response, chunk.place, _kind(chunk.path), chunk.progress)
         except Busy:
             raise
-        except Refused as error:  # it has not got it: asking this donor again is of no use
+        except Refused as error:  # The donor lacks the body, so asking it again is of no use.
             raise PeerError(str(error)) from error
 
     async def _get_with_retries(
         self, peer: str, path: str, max_bytes: int
     ) -> tuple[bytearray, Mapping[str, str]]:
+        """Like `_get`, but asks a busy peer again after each of `BUSY_PAUSES_S`."""
         for pause_s in BUSY_PAUSES_S:
             with suppress(Busy):
                 return await self._get(peer, path, max_bytes, IDLE_TIMEOUT_S)
@@ -340,6 +357,10 @@ class Exchange:
         idle_timeout_s: float,
         query: Mapping[str, str] | None = None,
     ) -> tuple[bytearray, Mapping[str, str]]:
+        """Returns a response's body and headers.
+
+        Raises PeerError if the body exceeds `max_bytes`.
+        """
         timeout = self._timeout(peer, max_bytes, idle_timeout_s)
         async with self._request("GET", peer, path, timeout, params=query) as response:
             size = response.content_length
@@ -355,7 +376,10 @@ class Exchange:
     async def _request(
         self, method: str, peer: str, path: str, limits: aiohttp.ClientTimeout, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Gives a successful response. A redirect is never followed."""
+        """Yields a successful response, or raises an ExchangeError.
+
+        Redirects are never followed.
+        """
         url = self._url(peer, path)
         async with (
             asking(peer),
@@ -375,6 +399,7 @@ class Exchange:
         )
 
     async def _pieces(self, kind: str, body: bytes) -> AsyncIterator[memoryview]:
+        """Yields a body in pieces, and counts each as sent traffic."""
         for start in range(0, len(body), CHUNK_BYTES):
             piece = memoryview(body)[start : start + CHUNK_BYTES]
             yield piece
@@ -388,7 +413,10 @@ class Exchange:
         kind: str,
         progress: Callable[[int], None] = lambda _num_bytes: None,
     ) -> None:
-        """Fills `place` exactly, without ever holding more than one piece beside it."""
+        """Reads a response into `place`, which it must fill exactly.
+
+        At most one piece of the response is held elsewhere.
+        """
         offset = 0
         async for piece in response.content.iter_any():
             if offset + len(piece) > len(place):
@@ -418,6 +446,7 @@ async def asking(peer: str) -> AsyncIterator[None]:
 
 
 async def require_success(peer: str, response: aiohttp.ClientResponse) -> None:
+    """Raises Refused or Busy, with the start of the peer's answer, unless the request succeeded."""
     if response.status < 300:
         return
     words = (await response.content.read(_ANSWER_BYTES_MAX)).decode(errors="replace")
@@ -431,6 +460,10 @@ def _kind(path: str) -> str:
 
 
 def _counter(headers: Mapping[str, str], name: str) -> int:
+    """Returns the non-negative integer in a header.
+
+    Raises PeerError if it is missing or invalid.
+    """
     text = headers.get(name, "")
     if text.isascii() and text.isdigit() and len(text) <= 16 and int(text) <= _COUNTER_MAX:
         return int(text)

@@ -1,10 +1,12 @@
 """Downloads one body from several donors at once, chunk by chunk.
 
-Each donor has two chunks under way, which hides its latency. A donor that fails passes its chunk
-on to the others; a chunk that a slow donor still holds when nothing else is left to do is asked for
-a second time by a faster one. What has arrived lies in a `Download`, which outlives the fetch:
-when all donors have failed, the next fetch asks for the rest only. Nothing here knows HTTP: a
-`FetchChunk` gets the bytes.
+Each donor has two chunks in flight, which hides its latency. If a donor fails, its chunk goes back
+to the others. If nothing else is left to do while a slow donor still holds a chunk, a faster donor
+is asked for that chunk too.
+
+The chunks are collected in a `Download`, which outlives the fetch. After all donors have failed,
+the next fetch therefore asks only for the rest. This module knows nothing of HTTP, and gets the
+bytes from a `FetchChunk`.
 """
 
 import asyncio
@@ -18,12 +20,14 @@ from weakref import WeakValueDictionary
 from p2pdiloco.errors import PeerError
 
 CHUNK_BYTES = 1 << 20
-"""0.8 s at 10 Mbit/s: what a donor that dies can cost at most, per connection."""
+"""The size of a chunk. It takes 0.8 s at 10 Mbit/s, which is the most that a dying donor can waste
+on each connection."""
 
 WORKERS_PER_DONOR = 2
 
 ACTIVE_DONORS_MAX = 4
-"""More concurrent donors would only divide the same downlink. The rest are in reserve."""
+"""The most donors that are used at once, while the rest wait in reserve. More would only divide the
+same downlink."""
 
 FAILURES_MAX = 3
 """A donor is dropped from a fetch after this many consecutive failures."""
@@ -34,15 +38,15 @@ STALLED_S = 2.0
 """After this long without a byte, an idle donor is asked for the same chunk."""
 
 SILENT_SHARE = 1 / 3
-"""A silence is a stall only if it is this share of the chunk's time. On a slow, busy link a
-connection may pause for seconds, and a second request would waste a chunk."""
+"""A silence counts as a stall only if it is at least this share of the chunk's time so far. On a
+slow, busy link a connection may pause for seconds, and a second request would waste a chunk."""
 
 PATIENCE_S = 1.0
 """A chunk younger than this is never asked for twice, however fast the waiting donor is."""
 
 FetchChunk = Callable[[str, int, memoryview, Callable[[int], None]], Coroutine[Any, Any, None]]
-"""(donor, offset, where to put it, to be called as bytes arrive). Raises OSError where it is worth
-another try, PeerError where this donor is of no use."""
+"""Fetches one chunk, given the donor, the offset, the destination and a progress callback. It
+raises OSError if another try is worthwhile, and PeerError if this donor is of no use."""
 
 
 KEPT = ""
@@ -50,8 +54,11 @@ KEPT = ""
 
 
 class DonorSlots:
-    """Holds each donor to two chunks over several fetches. Otherwise slow donors come to fill all
-    the slots that those fetches share, and a fast one waits."""
+    """Limits each donor to two chunks in flight, over several fetches.
+
+    Otherwise slow donors would come to fill all the slots that those fetches share, while a fast
+    donor waits.
+    """
 
     def __init__(self) -> None:
         self._in_use: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
@@ -61,31 +68,39 @@ class DonorSlots:
 
 
 class Download:
-    """A body as it comes together, unchecked: its bytes, and who sent which chunk."""
+    """An unverified body that is being assembled, and the donor of each chunk that has arrived."""
 
     def __init__(
         self, num_bytes: int, buffer: memoryview | None = None, num_zeros: int = 0
     ) -> None:
-        """The last `num_zeros` bytes are known to be zero, and are not fetched."""
+        """Starts an empty download, in `buffer` if one is given.
+
+        The last `num_zeros` bytes are known to be zero, and are not fetched.
+        """
         assert num_bytes > num_zeros
         self.data = bytearray(num_bytes) if buffer is None else buffer
         self.num_bytes_wanted = num_bytes - num_zeros
         self.num_chunks = -(-self.num_bytes_wanted // CHUNK_BYTES)
         self.slots: asyncio.Semaphore | None = None
-        """Slots of its own kind, for a long download that others must not queue behind."""
+        """Slots to use instead of the shared ones, so that others do not queue behind a long
+        download."""
         self.donor_slots: DonorSlots | None = None
         self.donors: dict[int, str] = {}
+        """By chunk, the donor that has sent it."""
         self.begun: dict[int, int] = {}
         """The most bytes that any donor has sent of each chunk that is not here yet."""
         self.on_chunk: Callable[[int], None] = lambda chunk: None
-        """Is called with each chunk that has arrived; its bytes do not change any more."""
+        """Called with the index of each chunk that has arrived. Its bytes no longer change."""
 
     def span(self, chunk: int) -> slice:
         """Returns the place of a chunk in `data`."""
         return slice(chunk * CHUNK_BYTES, min((chunk + 1) * CHUNK_BYTES, self.num_bytes_wanted))
 
     def add_kept(self, spans: Iterable[tuple[int, int]]) -> None:
-        """Takes chunks at (offset, bytes) as arrived: they were put into `data`."""
+        """Marks chunks that were read from disk into `data` as arrived.
+
+        Each span is an offset and a length, and must match a whole chunk.
+        """
         for offset, size in spans:
             span = self.span(offset // CHUNK_BYTES)
             if (span.start, span.stop) == (offset, offset + size):
@@ -97,16 +112,17 @@ class Download:
 
     @property
     def num_bytes_here(self) -> int:
+        """The bytes of the chunks that are complete."""
         return sum(span.stop - span.start for span in map(self.span, self.donors))
 
     @property
     def num_bytes_received(self) -> int:
-        """The bytes so far, with those of unfinished chunks, for a progress bar."""
+        """The bytes received so far, including those of unfinished chunks, for a progress bar."""
         return self.num_bytes_here + sum(self.begun.values())
 
 
 class NotGathered(Exception):
-    """No donor is left; `reasons` has the last failure of each."""
+    """All donors have failed. `reasons` has the last failure of each."""
 
     def __init__(self, reasons: dict[str, str]) -> None:
         super().__init__("; ".join(f"{donor}: {why}" for donor, why in reasons.items()))
@@ -119,9 +135,10 @@ async def gather_chunks(
     fetch_chunk: FetchChunk,
     slots: asyncio.Semaphore | None = None,
 ) -> None:
-    """Gets what `body` lacks from `donors`, the first ones first; NotGathered when all have failed.
+    """Fetches the chunks that `body` lacks. Raises NotGathered if all donors have failed.
 
-    Each chunk under way takes one of `slots`, which several fetches share, or of `body.slots`.
+    Earlier donors in the list are used first. Each chunk in flight takes one of `body.slots` or, if
+    the body has none, one of `slots`, which several fetches may share.
     """
     if not body.is_whole:
         slots = body.slots or slots or asyncio.Semaphore(ACTIVE_DONORS_MAX * WORKERS_PER_DONOR)
@@ -130,7 +147,7 @@ async def gather_chunks(
 
 @dataclass(slots=True)
 class _UnderWay:
-    """A chunk that some donors have been asked for."""
+    """A chunk that has been requested from one or more donors."""
 
     started_at: float
     progress_at: float
@@ -138,6 +155,8 @@ class _UnderWay:
 
 
 class _Download:
+    """Assigns the missing chunks of one download to its donors, until it is complete."""
+
     def __init__(
         self,
         donors: Sequence[str],
@@ -155,6 +174,7 @@ class _Download:
         self._failures: Counter[str] = Counter()
         self._reasons: dict[str, str] = {}
         self._typical_s: dict[str, float] = {}
+        """By donor, the seconds that its last chunk took."""
         self._changed = asyncio.Event()
         self._workers: list[asyncio.Task[None]] = []
         self._given_up: set[str] = set()
@@ -176,6 +196,7 @@ class _Download:
                 )
 
     async def _work(self, donor: str, group: asyncio.TaskGroup) -> None:
+        """Fetches chunks from one donor, until the body is complete or the donor is given up."""
         donor_slot = self._donor_slots.of(donor) if self._donor_slots else nullcontext()
         while not self._body.is_whole:
             if self._failures[donor] >= FAILURES_MAX:
@@ -188,16 +209,19 @@ class _Download:
                 await self._wait_for_change()
             elif not arrived:
                 await asyncio.sleep(RETRY_PAUSE_S)
-        for worker in self._workers:  # what they still fetch is here already
+        for worker in self._workers:
+            # The chunks that they are still fetching have already arrived.
             if worker is not asyncio.current_task():
                 worker.cancel()
 
     def _give_up(self, donor: str, group: asyncio.TaskGroup) -> None:
+        """Replaces a failed donor by one from the reserve, once for both of its workers."""
         if donor not in self._given_up:
             self._given_up.add(donor)
             self._start_next_donor(group)
 
     def _choose(self, donor: str) -> int | None:
+        """Returns the donor's next chunk: a pending one, or else the oldest late one, or None."""
         if self._pending:
             return self._pending.popleft()
         now = self._now()
@@ -209,6 +233,7 @@ class _Download:
         return min(late)[1] if late else None
 
     def _is_late(self, under_way: _UnderWay, donor: str, now: float) -> bool:
+        """Returns whether a chunk has stalled, or is taking far longer than `donor` would need."""
         under_way_s = now - under_way.started_at
         stalled = now - under_way.progress_at > max(STALLED_S, SILENT_SHARE * under_way_s)
         typical_s = self._typical_s.get(donor)
@@ -223,6 +248,7 @@ class _Download:
                 await self._changed.wait()
 
     async def _fetch(self, donor: str, chunk: int) -> bool:
+        """Fetches one chunk from a donor, and returns whether that succeeded."""
         started_at = self._now()
         under_way = self._under_way.setdefault(chunk, _UnderWay(started_at, started_at))
         under_way.donors.append(donor)
@@ -233,7 +259,8 @@ class _Download:
                 self._body.begun[chunk] = max(num_bytes, self._body.begun.get(chunk, 0))
 
         span = self._body.span(chunk)
-        received = bytearray(span.stop - span.start)  # its own: two donors may be at the same chunk
+        # Each request has a buffer of its own, because two donors may be sending the same chunk.
+        received = bytearray(span.stop - span.start)
         try:
             await self._fetch_chunk(donor, span.start, memoryview(received), progress)
         except (OSError, PeerError) as error:
@@ -257,6 +284,7 @@ class _Download:
         self._failures[donor] = FAILURES_MAX if hopeless else self._failures[donor] + 1
 
     def _give_back(self, donor: str, chunk: int) -> None:
+        """Makes a chunk pending again after a failure, unless another donor is still sending it."""
         under_way = self._under_way.get(chunk)
         if under_way is None or chunk in self._body.donors:
             return

@@ -1,10 +1,10 @@
-"""Keeps the node on the network, with a new host whenever its p2pd exits or hangs.
+"""Keeps the node on the network, by starting a new host whenever its p2pd exits or hangs.
 
-Training continues meanwhile. To its peers the node looks partitioned for a few seconds, and the
-protocol repeats what matters. `app.py` supplies the `work` that runs on each host.
+Training continues meanwhile. To its peers, the node looks partitioned for a few seconds, and the
+protocol repeats what matters. `node/app.py` supplies the `work` that runs on each host.
 
-p2pd can neither cap what it relays nor stop relaying, so it is also replaced when a limit begins
-or ends.
+p2pd can neither cap what it relays nor stop relaying. It is therefore also replaced when an upload
+or traffic limit begins or ends.
 """
 
 import asyncio
@@ -45,13 +45,16 @@ logger = logging.getLogger(__name__)
 
 
 class Deaths:
-    """Counts consecutive early exits, and bounds the restarts."""
+    """Counts the consecutive early exits of p2pd, and decides when to start it again."""
 
     def __init__(self) -> None:
         self._in_a_row = 0
 
     def one_more(self, reason: str, lived_s: float) -> float:
-        """Returns the seconds until the next start. Raises NetworkError after too many."""
+        """Notes an exit, and returns the seconds to wait.
+
+        Raises NetworkError after too many exits.
+        """
         self._in_a_row = 1 if lived_s >= HEALTHY_S else self._in_a_row + 1
         if self._in_a_row >= DEATHS_MAX:
             raise NetworkError(
@@ -77,7 +80,7 @@ def first_start_failed(error: OSError) -> NetworkError:
 
 @dataclass(slots=True)
 class _HostSession:
-    """The lifetime of one host."""
+    """One host, from its start to its end, with the tasks that run on it."""
 
     host: Host
     tasks: asyncio.TaskGroup
@@ -85,7 +88,7 @@ class _HostSession:
     ended: asyncio.Future[str | None] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
-    """The reason for its end; None if it only makes room for a host with other settings."""
+    """Resolves to the reason for the host's end, or to None if the node has ended it on purpose."""
     working: asyncio.Task[None] | None = None
 
     def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
@@ -105,7 +108,7 @@ class Network:
     """The node's connection to its peers. `session` stays valid when the host is replaced."""
 
     def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
-        """Without `traffic`, nothing is counted and nothing can be capped."""
+        """Prepares a network that `keep` runs. Without `traffic`, nothing is counted or capped."""
         self._traffic = traffic
         self._throttle = traffic.throttle if traffic else None
         self._is_traffic_limited = False
@@ -114,8 +117,9 @@ class Network:
         self.key_use = KeyUse()
         self.key_use.on_twin = self._on_twin
         self.new_key_advice: str | None = None
-        """How a member gets a key of its own. With it, the later of two twins leaves the run. A
-        bootstrap peer or a relay has none, and stays, because others depend on it."""
+        """The advice on how a member gets a key of its own. If it is set, the later of two twins
+        leaves the run. A bootstrap peer or a relay has none, and stays, because others depend on
+        it."""
         self._must_give_way = False
         self._told_twin: bytes | None = None
         self._outage: str | None = None
@@ -126,7 +130,7 @@ class Network:
         self._work: Work | None = None
         self._opened = asyncio.Event()
         self._is_closing = False
-        """A library may swallow the cancellation of `keep` while a host starts or ends."""
+        """Ends `keep`, whose cancellation a library may swallow while a host starts or ends."""
 
     @property
     def host(self) -> Host | None:
@@ -135,7 +139,7 @@ class Network:
 
     @property
     def problem(self) -> str | None:
-        """The reason why no host works just now."""
+        """Why no host is working just now, or None if one is."""
         if self.host and self.host.is_silent:
             return "p2pd does not answer, and is restarted if that lasts"
         return self._outage
@@ -147,10 +151,12 @@ class Network:
 
     @property
     def may_relay(self) -> bool:
+        """Whether this node may relay for others, which it does not under an upload or traffic
+        limit."""
         return not (self._is_traffic_limited or (self._throttle and self._throttle.cap))
 
     def cap_upload(self, bytes_per_s: float | None) -> None:
-        """Caps all that the node sends, from now on; None lifts the cap."""
+        """Caps everything that the node sends from now on. None lifts the cap."""
         assert self._traffic, "this network was made without a Traffic"
         if bytes_per_s is not None and not bytes_per_s >= UPLOAD_CAP_MIN:
             raise ValueError(f"a cap is at least {UPLOAD_CAP_MIN:.0f} bytes/s, got {bytes_per_s}")
@@ -159,17 +165,23 @@ class Network:
         self._replace_unfit_host()
 
     def set_traffic_limited(self, is_limited: bool) -> None:
-        """A node with a traffic limit does not relay: others would decide what it uses up."""
+        """Sets whether the node has a traffic limit.
+
+        Such a node does not relay, because other members would then use up its allowance.
+        """
         self._is_traffic_limited = is_limited
         self._replace_unfit_host()
 
     def total_bytes(self) -> int:
-        """Returns all bytes sent and received since the start, as on the wire. It never falls."""
+        """Returns the bytes sent and received on the wire since the start.
+
+        The total never falls.
+        """
         assert self._throttle, "this network was made without a Traffic"
         return self._throttle.sent_bytes + self._throttle.received_bytes
 
     def isolation_reason(self) -> str | None:
-        """Returns why we are refused or no bootstrap peer is connected, if either is so."""
+        """Returns why members refuse this node, or why no bootstrap peer is connected, or None."""
         if self._gate and self._gate.complaint:
             return self._gate.complaint
         bootstraps = self._current.host.bootstraps() if self._current else ()
@@ -198,11 +210,15 @@ class Network:
         return self.host.why_stays_relayed() if self.host else None
 
     def may_send_bulk(self, peer: str) -> bool:
-        """Whether a base model or a probe may go to or come from this peer; see `Host`."""
+        """Returns whether bulk data, such as a base model or a probe, may pass to or from this
+        peer.
+
+        See `Host.may_send_bulk`.
+        """
         return self.host is None or self.host.may_send_bulk(peer)
 
     def num_dependents(self) -> int:
-        """Counts the members that lose others when this peer stops, having no other relay."""
+        """Counts the members that have no other relay, and so lose others when this peer stops."""
         return self._current.host.num_dependents if self._current else 0
 
     def addresses(self) -> Sequence[str]:
@@ -228,7 +244,8 @@ class Network:
 
     @asynccontextmanager
     async def working(self, work: Work) -> AsyncIterator[None]:
-        """While this is open, `work` runs on the host, and anew on each that takes its place."""
+        """Runs `work` on the current host during the block, and again on each host that replaces
+        it."""
         assert self._work is None, "one work at a time"
         self._work = work
         if self._current:
@@ -242,8 +259,11 @@ class Network:
                 await asyncio.wait((self._current.working,))
 
     async def keep(self) -> None:
-        """Runs until the network is closed. NetworkError when p2pd does not stay or did not come
-        up, UserError where a person has to mend something before it can."""
+        """Runs one host after another, until the network is closed.
+
+        Raises NetworkError if p2pd does not start or keeps exiting, and UserError for a problem
+        that the user must fix first.
+        """
         deaths, loop = Deaths(), asyncio.get_running_loop()
         while not self._is_closing:
             started = loop.time()
@@ -263,10 +283,13 @@ class Network:
             await asyncio.sleep(delay_s)
 
     def _on_twin(self) -> None:
+        """Leaves the run if this is the later of two members with one key, and otherwise warns
+        once."""
         twin = self.key_use.twin
         assert twin
         if self.new_key_advice and self.key_use.is_later:
-            # The network ends before the node says goodbye, which would count for its twin too.
+            # The network must end before the node says goodbye, which peers would apply to its twin
+            # too.
             self._must_give_way = True
             if self._current and not self._current.ended.done():
                 self._current.ended.set_result(None)
@@ -276,6 +299,7 @@ class Network:
             logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: "KEY_IN_USE"})
 
     def _replace_unfit_host(self) -> None:
+        """Ends the current host if it was started with another setting for relaying."""
         current = self._current
         if current and current.may_relay != self.may_relay and not current.ended.done():
             change = "may relay for others again" if self.may_relay else "stops relaying for others"
@@ -302,6 +326,7 @@ class Network:
             raise first_start_failed(error) from error
 
     async def _serve(self, host: Host, may_relay: bool) -> str | None:
+        """Makes `host` the current one and runs the work on it. Returns why the host has ended."""
         async with asyncio.TaskGroup() as tasks:
             self._current = current = _HostSession(host, tasks, may_relay)
             watching = current.run(host.watch(), "p2pd")
@@ -311,7 +336,7 @@ class Network:
                 logger.info("the network is there again", extra=ESSENTIAL)
             self._outage = None
             self._opened.set()
-            self._replace_unfit_host()  # a limit may have changed while it started
+            self._replace_unfit_host()  # A limit may have changed while the host started.
             try:
                 return await current.ended
             finally:
@@ -342,8 +367,11 @@ async def running_network(
     upload_cap: float | None = None,
     is_traffic_limited: bool = False,
 ) -> AsyncIterator[Network]:
-    """A network that is up. If it ends for good, `on_end` is called, and the reason is raised when
-    the context is left. The limits hold from the first byte on."""
+    """Starts a network, and yields it once its first host is up.
+
+    If the network ends for good, `on_end` is called, and the reason is raised when the block is
+    left. The limits apply from the first byte on.
+    """
     network = Network(options, traffic)
     if upload_cap is not None:
         network.cap_upload(upload_cap)
