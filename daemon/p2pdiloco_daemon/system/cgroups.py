@@ -6,7 +6,10 @@ from pathlib import Path
 
 
 def cgroups(controller: str, root: Path) -> Iterator[Path]:
-    """Yields our cgroup's folder, then its ancestors. In a container only the last may exist."""
+    """Yields the folder of this process's cgroup for a controller, and then those of its ancestors.
+
+    In a container, only the last folder may exist.
+    """
     for line in text_of(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
@@ -16,7 +19,7 @@ def cgroups(controller: str, root: Path) -> Iterator[Path]:
 
 
 def text_of(path: Path) -> str:
-    """Returns a file's text, or nothing if this kernel does not offer it."""
+    """Returns a file's text, or "" if this kernel does not offer the file."""
     with suppress(OSError):
         return path.read_text(errors="replace")
     return ""

@@ -1,4 +1,4 @@
-"""Reads the free space of a disk, which blocks, and recognizes the errors of a full one."""
+"""Reads the free space of a disk, and recognizes the errors of a full disk."""
 
 import errno
 import shutil
@@ -12,17 +12,18 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 @dataclass(frozen=True, slots=True)
 class SaveFailure:
-    """Why something could not be saved. The reason is for people, and decides nothing."""
+    """Why something could not be saved. `reason` is for people, and code must not depend on it."""
 
     reason: str
     is_disk_full: bool = False
 
 
 def free_disk_bytes(path: Path) -> int:
-    """The bytes that can be written at a path, which need not exist yet. Raises OSError.
+    """Returns the bytes that can be written at a path, which need not exist yet.
 
-    WSL's own disk claims 1 TB, but is a file that grows only while its Windows drive has room.
-    If distributions are on several drives, the roomiest counts, so that none is refused wrongly.
+    This blocks, and raises OSError. WSL's own disk claims 1 TB, but it is a file that can grow only
+    while its Windows drive has room. If distributions are on several drives, the drive with the
+    most room counts, so that no run is refused wrongly.
     """
     existing = next(each for each in (path, *path.absolute().parents) if each.exists())
     free = shutil.disk_usage(existing).free
@@ -36,7 +37,7 @@ def advice_for_space() -> str:
 
 
 def is_disk_full(error: BaseException | None) -> bool:
-    """Whether the error, or one that has caused it, is the system's for a full disk."""
+    """Returns whether the error, or any error that has caused it, reports a full disk or quota."""
     if error is None:
         return False
     return (isinstance(error, OSError) and error.errno in _FULL) or is_disk_full(error.__cause__)

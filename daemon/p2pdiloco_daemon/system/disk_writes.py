@@ -12,16 +12,18 @@ SAMPLES_PER_DAY = 24 * 60
 
 
 def tree_written_bytes(pid: int | None = None) -> int | None:
-    """Counts a process and its descendants, or returns None where the system does not. Blocks.
+    """Returns the bytes that a process and its descendants have written, or None if unknown.
 
-    Linux counts a page each time it gets dirty, also through a mapping, and adds the count of a
-    child that has ended to its parent's. Pages that were deleted before write-back are subtracted.
+    Linux counts a page each time it gets dirty, also through a mapping, and adds the count of an
+    ended child to its parent's. Pages that were deleted before write-back are subtracted. Other
+    systems have no such count. This blocks.
     """
     if not psutil.LINUX:
         return None
     leader, counts = psutil.Process(pid), []
     for process in (leader, *leader.children(recursive=True)):
-        with suppress(OSError, KeyError):  # it has just ended, or there is no such count
+        # The process has just ended, or the kernel has no such count.
+        with suppress(OSError, KeyError):
             rows = Path(f"/proc/{process.pid}/io").read_text().splitlines()
             io = {key: int(value) for key, value in map(str.split, rows)}
             counts.append(io["write_bytes:"] - io["cancelled_write_bytes:"])
@@ -29,7 +31,8 @@ def tree_written_bytes(pid: int | None = None) -> int | None:
 
 
 class DayOfWrites:
-    """The bytes that this process tree has written in the last 24 hours of `run`."""
+    """Tracks the bytes that this process tree has written in the last 24 hours, while `run`
+    runs."""
 
     def __init__(self) -> None:
         self._counts = deque[int](maxlen=1 + SAMPLES_PER_DAY)

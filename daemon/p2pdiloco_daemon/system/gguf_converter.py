@@ -1,6 +1,7 @@
-"""Finds llama.cpp's convert_hf_to_gguf.py, and runs it in a child with our torch and transformers.
+"""Finds llama.cpp's convert_hf_to_gguf.py, and runs it in a child process.
 
-Its makers publish it only as source, and we download no code, so the user fetches it.
+The script runs with this installation's torch and transformers. Its makers publish it only as
+source, and p2pdiloco downloads no code, so the user has to fetch it.
 """
 
 import asyncio
@@ -32,13 +33,17 @@ from p2pdiloco_daemon.system.processes.call import (
 SCRIPT = "convert_hf_to_gguf.py"
 REPOSITORY = "https://github.com/ggml-org/llama.cpp"
 TESTED_COMMIT = "0c1e57098bba43ac29e6e3b677cdceebdd22334f"
-"""The commit whose converter we have measured. We set a name inside it, which may change later."""
+"""The commit whose converter we have tested. We set one of its attributes, which later commits may
+rename."""
 
-START_S, BYTES_PER_S_MIN = 600.0, 2e6
-"""A program that takes longer over a model's files hangs."""
+START_S = 600.0
+"""The part of a conversion's time limit that does not depend on the model's size."""
+BYTES_PER_S_MIN = 2e6
+"""A program that works through a model's files more slowly than this counts as hung."""
 
 FREE_BYTES_MIN = 1 << 20
-"""A disk with less is full. numpy, which writes the tensors, does not say so."""
+"""A failed conversion is blamed on a full disk if less than this is free. numpy, which writes the
+tensors, does not name that cause."""
 
 
 class _Request(BaseModel, frozen=True):
@@ -51,7 +56,10 @@ _CONVERT = ChildFunction("p2pdiloco_daemon.system.gguf_converter", _Request, Non
 
 
 def require_tools(why_converter: str | None = None) -> None:
-    """Raises UserError with the commands that install all that `--gguf` lacks."""
+    """Raises UserError if `--gguf` lacks a tool, with the commands that install all missing ones.
+
+    `why_converter` says why this model needs llama.cpp's converter, if it does.
+    """
     packages = ("gguf", "sentencepiece") if why_converter else ("gguf",)
     lacking = {
         f"the package {each}": install_command(each) for each in packages if not find_spec(each)
@@ -63,7 +71,10 @@ def require_tools(why_converter: str | None = None) -> None:
 
 
 def convert(source: Path, file: Path, *options: str) -> None:
-    """Writes `file` from the checkpoint in `source`. Blocks. Raises UserError or OSError."""
+    """Converts the checkpoint in `source` to `file`.
+
+    This blocks, and raises UserError or OSError.
+    """
     script = _find_script()
     assert script, "`require_tools` comes first"
     request = _Request(
@@ -81,6 +92,7 @@ def convert(source: Path, file: Path, *options: str) -> None:
 
 
 def time_limit_s(folder: Path) -> float:
+    """Returns the time limit of a program that processes all files in `folder`."""
     return START_S + sum(each.stat().st_size for each in folder.iterdir()) / BYTES_PER_S_MIN
 
 
@@ -97,12 +109,14 @@ def _checkout() -> Path:
 
 
 def _find_script() -> Path | None:
+    """Looks for the converter in the user's cache folder, and then on PATH."""
     folders = os.pathsep.join([str(_checkout()), *os.get_exec_path()])
     found = shutil.which(SCRIPT, os.R_OK, folders)
     return Path(found).resolve() if found else None
 
 
 def _convert_here(request: _Request) -> None:
+    """Runs the converter in this process, which is the child."""
     os.environ["HF_HUB_OFFLINE"] = "1"
     _use_tokenizer_of(request.source)
     sys.path.insert(0, str(request.script.parent))
@@ -114,8 +128,12 @@ def _convert_here(request: _Request) -> None:
 
 
 def _use_tokenizer_of(source: Path) -> None:
-    """The converter knows a tokenizer by how tokenizer.json splits a text, which AutoTokenizer of
-    transformers 5 may ignore. For some families it would also run the checkpoint's code."""
+    """Makes the converter use the tokenizer as p2pdiloco loads it, and run no checkpoint's code.
+
+    The converter recognizes a tokenizer by how its tokenizer.json splits a text, and AutoTokenizer
+    of transformers 5 may ignore that file's rules. For some model families, the converter would
+    also run code that comes with the checkpoint.
+    """
     from transformers import AutoTokenizer, dynamic_module_utils
 
     from p2pdiloco.data.tokenizer import load_tokenizer

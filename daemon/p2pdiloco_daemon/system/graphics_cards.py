@@ -10,7 +10,8 @@ from p2pdiloco_daemon.system import wsl
 Maker = Literal["NVIDIA", "AMD", "Intel"]
 
 AMD_MEMORY_BYTES_MIN = 3 << 30
-"""An integrated GPU reserves less than this, and a GPU worth training on has more."""
+"""The least memory of a discrete AMD GPU. An integrated GPU reserves less than this, and one that
+is worth training on has more."""
 
 _MAKERS: dict[str, Maker] = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _DISPLAY_CLASS = "0x03"
@@ -21,13 +22,15 @@ _CARD_NAMES: dict[Maker, str] = {
     "AMD": r"Radeon\S* (RX \d{3}|(AI )?PRO )",
     "Intel": r"Arc\S* (Pro )?[AB]\d",
 }
-"""As Windows names them. A processor has a "Radeon 780M" or an "Arc 140V" instead."""
+"""Patterns for the names that Windows gives discrete GPUs. Integrated ones have names such as
+"Radeon 780M" or "Arc 140V" instead."""
 
 
 def card_makers(root: Path = Path("/")) -> list[Maker]:
-    """The makers of the discrete GPUs."""
+    """Returns the makers of this machine's discrete GPUs."""
     makers = {_maker(each) for each in root.glob("sys/bus/pci/devices/*")}
-    if any((root / name).exists() for name in _NVIDIA_DRIVER_FILES):  # WSL shows no such bus
+    # WSL shows no GPU on the PCI bus.
+    if any((root / name).exists() for name in _NVIDIA_DRIVER_FILES):
         makers.add("NVIDIA")
     elif wsl.is_wsl():
         query = "(Get-CimInstance Win32_VideoController).Name"
@@ -37,6 +40,7 @@ def card_makers(root: Path = Path("/")) -> list[Maker]:
 
 
 def _maker(device: Path) -> Maker | None:
+    """Returns the maker of a PCI device if it is a discrete GPU, and otherwise None."""
     with suppress(OSError, ValueError):
         maker = _MAKERS.get((device / "vendor").read_text().strip())
         if maker == "AMD":

@@ -1,7 +1,7 @@
-"""Turns the failed import of a required library into one sentence that says how to mend it.
+"""Turns the failed import of a required library into one sentence that says how to fix it.
 
-A library may raise anything on import, so the traceback decides, not the type of the error. This
-module imports no library itself.
+A library may raise any error on import, so the traceback decides whether an import has failed, and
+not the error's type. This module imports no third-party library itself.
 """
 
 import re
@@ -17,7 +17,8 @@ from p2pdiloco.errors import LibraryError as LibraryError
 from p2pdiloco.errors import install_command, one_line
 
 IMPORT_FAILED_CODE = 69
-"""The exit code of a child whose last line on stderr is that sentence; EX_UNAVAILABLE."""
+"""The exit code of a child whose import has failed, and whose last line on stderr is that sentence.
+It is EX_UNAVAILABLE of sysexits.h."""
 TESTED_PYTHON = "3.11"
 
 _OURS = {"__main__", "p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"}
@@ -27,11 +28,15 @@ _DISTRIBUTIONS = {
     "sklearn": "scikit_learn",
     "yaml": "pyyaml",
 }
+"""The distributions whose names differ from those of their packages."""
 
 
 def import_failure(error: BaseException, *effects: BaseException) -> LibraryError | None:
-    """Returns the failed import that has caused `error`, if one has."""
-    if any(error is each for each in effects):  # it was raised from its own group
+    """Returns a LibraryError if `error` was caused by importing a required library, else None.
+
+    `effects` is for the recursion. It has the errors that `error` has caused, to detect a cycle.
+    """
+    if any(error is each for each in effects):  # The error was raised from its own group.
         return None
     if isinstance(error, LibraryError):
         return error
@@ -39,7 +44,8 @@ def import_failure(error: BaseException, *effects: BaseException) -> LibraryErro
         failures = (import_failure(each, error, *effects) for each in error.exceptions)
         return next(filter(None, failures), None)
     packages = _being_imported(error) if isinstance(error, Exception) else []
-    if packages and not _is_required(packages[0]):  # an extra, or the user's own code
+    # The import was of an extra, or of the user's own code.
+    if packages and not _is_required(packages[0]):
         return None
     cause = error.__context__ if isinstance(error, SystemExit) else error.__cause__
     if cause and (failure := import_failure(cause, error, *effects)):
@@ -53,7 +59,11 @@ def import_failure(error: BaseException, *effects: BaseException) -> LibraryErro
 
 
 def run_child_module(module: str, preload_error: Exception | None = None) -> None:
-    """Runs a module as `python -m` does, unless an import on its behalf has already failed."""
+    """Runs a module as `python -m` does, and exits with `IMPORT_FAILED_CODE` if a library fails.
+
+    `preload_error` is the error of an import that the forkserver made for this module. It is raised
+    in place of running the module.
+    """
     try:
         if preload_error:
             raise preload_error
@@ -66,7 +76,10 @@ def run_child_module(module: str, preload_error: Exception | None = None) -> Non
 
 
 def command_for_tested_versions() -> str:
-    """Returns the line of docs/how-to/install.md, for this installation's installer and source."""
+    """Returns the command that installs the tested versions; see docs/how-to/install.md.
+
+    It uses the installer and the source of this installation.
+    """
     source = installation.source()
     requirement = f"p2pdiloco[tested] @ {source}"
     if installation.is_uv_tool():
@@ -79,7 +92,7 @@ def command_for_tested_versions() -> str:
 
 
 def _being_imported(error: Exception) -> list[str]:
-    """Returns the foreign packages whose import `error` has ended, the outermost first."""
+    """Returns the third-party packages that were being imported at `error`, the outermost first."""
     modules = [
         frame.f_globals.get("__name__", "__main__")
         for frame, _ in traceback.walk_tb(error.__traceback__)
@@ -87,7 +100,8 @@ def _being_imported(error: Exception) -> list[str]:
     ]
     if isinstance(error, ImportError) and error.name:
         modules.append(error.name)
-    elif isinstance(error, SyntaxError) and error.filename:  # its module has not begun to run
+    elif isinstance(error, SyntaxError) and error.filename:
+        # Its module has not begun to run, so it has no frame.
         path = Path(error.filename)
         roots = [root for root in path.parents if str(root) in sys.path]
         modules += [path.relative_to(root).parts[0] for root in roots[:1]]
@@ -96,6 +110,7 @@ def _being_imported(error: Exception) -> list[str]:
 
 
 def _is_required(package: str) -> bool:
+    """Returns whether p2pdiloco requires the package, or pins it in the extra `tested`."""
     lines = (
         line for line in requires("p2pdiloco") or () if "extra" not in line or "tested" in line
     )

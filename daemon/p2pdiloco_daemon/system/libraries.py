@@ -1,4 +1,4 @@
-"""Settings of the Hugging Face libraries, for the processes that load models."""
+"""Configures the Hugging Face libraries and torch, in the processes that load models."""
 
 import os
 import sys
@@ -10,27 +10,34 @@ from typing import NoReturn
 from p2pdiloco.patching import patch
 
 KERNELS_NAME = "compiled-kernels"
-"""The cache of `--compile`, bitsandbytes and vLLM in the node's directory."""
+"""The folder in a node's directory that caches the kernels of `--compile`, bitsandbytes and
+vLLM."""
 NO_CACHE = os.sep
-"""torch creates its cache's directory on import, so a command names one that exists."""
+"""The cache directory that stands for none. torch creates that directory on import, so it must be
+one that already exists."""
 _KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 
 
 def erase_finished_bars() -> None:
-    """Has tqdm remove the libraries' progress bars when they end, as we do with ours. Each would
-    otherwise leave a line above the invite. Call it before tqdm is imported."""
+    """Makes tqdm erase the libraries' progress bars when they end. Call it before importing tqdm.
+
+    Each bar would otherwise leave a line above the invite.
+    """
     os.environ.setdefault("TQDM_LEAVE", "")  # Older versions take any other text for true.
 
 
 def keep_no_kernels() -> None:
-    """Leaves this process and its children without a cache, unless the user has named one."""
+    """Turns off the kernel cache of this process and its children, unless the user has set one."""
     os.environ.setdefault(_KERNELS_VARIABLE, NO_CACHE)
 
 
 def quiet_libraries() -> None:
-    """Leaves errors, and on a terminal progress bars. What they warn of, we check ourselves.
-    Also keeps them from downloading kernels, and from compiling any without a cache."""
-    import torch  # imported late: both take seconds
+    """Silences the libraries, except for errors, and for progress bars on a terminal.
+
+    p2pdiloco itself checks the things that they warn of. This also keeps them from downloading
+    kernels, and from compiling any while there is no cache.
+    """
+    import torch  # Both are imported late, because they take seconds.
     from transformers.utils import logging
 
     logging.set_verbosity_error()
@@ -45,7 +52,7 @@ def quiet_libraries() -> None:
 
 
 def keep_kernels_in(directory: Path) -> None:
-    """Has compiled code cached in a node's directory, unless the user has named another place."""
+    """Caches compiled kernels in a node's directory, unless the user has named another place."""
     import torch
 
     if os.environ.get(_KERNELS_VARIABLE, NO_CACHE) == NO_CACHE:
@@ -57,13 +64,19 @@ def keep_kernels_in(directory: Path) -> None:
 def _without_loading_bar(
     make_bar: Callable[..., object], arguments: tuple[object, ...], options: dict[str, object]
 ) -> object:
-    """Hides transformers' own bars, which garble ours. Those of downloads are the hub client's."""
+    """Hides transformers' own bars, which garble ours.
+
+    Download bars belong to the hub client, and so they stay.
+    """
     return make_bar(*arguments, **(options | {"disable": True}))
 
 
 def _refuse_hub_kernels() -> None:
-    """Covers what `load_model` cannot: bitsandbytes fetches a kernel on a Mac and, once imported,
-    on a CPU with AVX-512 BF16, and RWKV on NVIDIA GPUs. If that fails, they use their own code."""
+    """Blocks the downloads of kernels that `load_model` cannot switch off.
+
+    bitsandbytes fetches a kernel on a Mac and, as soon as it is imported, on a CPU with AVX-512
+    BF16. RWKV fetches one on NVIDIA GPUs. If the download fails, both use their own code.
+    """
     import kernels  # comes with transformers
     from transformers.integrations import hub_kernels
 

@@ -1,4 +1,7 @@
-"""Sets up a daemon's log: ours at INFO, the libraries' at WARNING, to stderr and the log file."""
+"""Sets up a daemon's logging, which goes to stderr, to the log file and to a supervisor.
+
+p2pdiloco's own packages log from the level INFO on, and libraries from WARNING on.
+"""
 
 import logging
 import re
@@ -29,7 +32,10 @@ _LOG_FILE = LogFileHandler()
 
 
 class _CurrentStderr:
-    """Looks `sys.stderr` up for each line: a progress bar replaces it to keep lines above it."""
+    """Writes to whatever `sys.stderr` is at the moment.
+
+    A progress bar replaces that stream, to keep other lines above itself.
+    """
 
     def write(self, text: str) -> None:
         sys.stderr.write(text)
@@ -49,7 +55,7 @@ class _StderrFormatter(logging.Formatter):
 
 
 class _BriefFilter(logging.Filter):
-    """Lets warnings and essential records into brief output, and each warning once in a while."""
+    """Limits brief output to warnings and essential records, and drops repeated warnings."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,6 +79,7 @@ class _BriefFilter(logging.Filter):
 
 
 def _is_same_warning(one: str, other: str) -> bool:
+    """Returns whether two warnings are equal, apart from a prefix that ends in a colon."""
     return one == other or one.endswith(f": {other}") or other.endswith(f": {one}")
 
 
@@ -90,7 +97,10 @@ def configure_logging() -> None:
 
 @contextmanager
 def naming_members(with_names: Callable[[str], str]) -> Iterator[None]:
-    """Passes each logged message through `with_names`, since most parts know peers only by id."""
+    """Passes each message that is logged during the block through `with_names`.
+
+    Most parts of the daemon know peers only by id, and this adds their names.
+    """
 
     def add_names(record: logging.LogRecord) -> bool:
         with suppress(TypeError, ValueError):  # The handler reports a bad format.
@@ -109,8 +119,11 @@ def naming_members(with_names: Callable[[str], str]) -> Iterator[None]:
 
 
 def drop_malformed_requests(record: logging.LogRecord) -> bool:
-    """Drops the record of a request that is no HTTP, cannot be decoded, or whose sender went
-    before all of it had come: whoever can send it could fill the log with tracebacks."""
+    """Filters out the log records of malformed requests, by returning False for them.
+
+    These are requests that are not HTTP, cannot be decoded, or were cut off by their sender.
+    Anybody who can reach the port could otherwise fill the log with tracebacks.
+    """
     error = record.exc_info[1] if record.exc_info else None
     strange = (HttpProcessingError, web.RequestPayloadError, ConnectionResetError)
     return not isinstance(error, strange)

@@ -1,7 +1,7 @@
 """Keeps a command's whole output in a file of bounded size, including what its terminal omits.
 
-A thread writes the file, so a slow or full disk delays nobody. Lines from before `open_log_file`
-wait in its queue.
+A thread writes the file, so a slow or full disk delays nobody. Lines that are logged before
+`open_log_file` wait in that thread's queue.
 """
 
 import atexit
@@ -16,7 +16,8 @@ from p2pdiloco_daemon.system.output_queue import OutputQueue
 LOG_FILE = "activity.log"
 OLDER_LOG_FILE = "activity.log.1"
 LOG_BYTES_MAX = 2 << 20
-"""Some twenty thousand lines. A full file replaces the older one, so at most two are kept."""
+"""The size of a full log file, about twenty thousand lines. A full file replaces the older one, so
+at most two are kept."""
 DRAIN_S = 1.0
 """How long an exit or an exec waits for the last lines to be written."""
 
@@ -71,12 +72,12 @@ def open_log_file(directory: Path) -> None:
 
 
 def log_file_path() -> Path | None:
-    """Returns None unless this process keeps a log."""
+    """Returns the path of the log file, or None if this process keeps no log."""
     return _queue.directory and _queue.directory / LOG_FILE
 
 
 def write_to_log_file(text: str) -> None:
-    """Adds the text with the time. Invites are left out, because people attach logs to reports."""
+    """Logs the text with the time. Invites are removed, because people attach logs to reports."""
     without_invites = _INVITE.sub("(an invite)", text)
     line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {without_invites}\n"
     _queue.put(line.encode(errors="backslashreplace"))
@@ -108,6 +109,7 @@ def _resume() -> None:
 
 
 def _forget() -> None:
+    """Closes the file without writing what is queued, and starts over with an empty queue."""
     global _queue
     if _queue.directory:
         os.close(_queue.fd)

@@ -1,7 +1,7 @@
-"""Measures the event loop's lag: how much too late a timer fires.
+"""Measures the event loop's lag, which is how late a timer fires, and detects a suspend.
 
-A loop that is very late although the process took no processor time was not blocked: the machine
-slept (a closed lid), or somebody stopped the process.
+If the loop is very late although the process has used no CPU time, the loop was not blocked. The
+machine has slept, or somebody has stopped the process.
 """
 
 import asyncio
@@ -15,19 +15,20 @@ from collections.abc import Callable
 from typing import Self
 
 TICK_S = 0.05
-"""Each tick wakes the daemon; at 20 ms they would be much of its CPU time with a small model."""
+"""The interval of the timer. Each tick wakes the daemon, and ticks of 20 ms would take much of its
+CPU time with a small model."""
 WINDOW_TICKS = 1200
-"""One minute."""
+"""The number of ticks over which the percentiles are taken, which is one minute's worth."""
 STALL_S = 0.25
 """A loop that is blocked for longer is running work that belongs in a thread."""
 SLEEP_S = 3.0
 """A sleep this long is reported, because peers have begun to suspect this node."""
 SLEEP_BUSY_MAX = 0.1
-"""Share of that time that the process may have been running."""
+"""A delay counts as sleep only if the process has used less than this share of it as CPU time."""
 WATCH_S = 1.0
 WATCHES_MAX = 5
-"""A loop that makes no tick between so many looks of the watchdog has its stacks logged. Looks are
-counted, not seconds: a process that was stopped makes none, and is not blocked."""
+"""The stacks are logged if the loop makes no tick in this many polls of the watchdog. We count
+polls, not seconds, so a process that was stopped does not trigger it."""
 
 logger = logging.getLogger(__name__)
 
@@ -38,8 +39,10 @@ def time_with_sleep() -> float:
 
 
 class LagMonitor:
-    """Measures while `run` runs; the percentiles are over the last minute. `on_sleep` is told for
-    how many seconds the node was asleep, once it is awake again."""
+    """Measures the lag while `run` is running.
+
+    After a suspend, `on_sleep` is called with the seconds that the node was asleep.
+    """
 
     def __init__(
         self,
@@ -69,16 +72,19 @@ class LagMonitor:
                     logger.warning("the event loop stood still for %.2f s", late_s)
 
     def percentile_ms(self, share: float) -> float:
-        """Milliseconds; 0 before the first tick."""
+        """Returns a percentile of the last minute's lag, or 0 before the first tick.
+
+        `share` is between 0 and 1.
+        """
         late = sorted(self._late_s)
         return 1000 * late[min(int(share * len(late)), len(late) - 1)] if late else 0.0
 
 
 class Watchdog:
-    """A thread that logs all stacks when `ticks` stays the same.
+    """A thread that logs the stacks of all threads when `ticks` stops growing.
 
-    Not faulthandler's, which reads stacks while the other threads run: that can segfault a
-    daemon that resumes after a SIGSTOP with its watchdog overdue.
+    faulthandler's watchdog is not used, because it reads the stacks while the other threads run.
+    That can segfault a daemon that resumes after a SIGSTOP with its watchdog overdue.
     """
 
     def __init__(self) -> None:
@@ -97,7 +103,10 @@ class Watchdog:
         self._thread.join()
 
     def look(self) -> str | None:
-        """The stacks of all threads, once, at the last look that a loop may stand still for."""
+        """Polls `ticks`, and returns all stacks when it has stood still for `WATCHES_MAX` polls.
+
+        The stacks are returned only once for each stall.
+        """
         if self.ticks != self._seen:
             self._seen, self._looks = self.ticks, 0
             return None

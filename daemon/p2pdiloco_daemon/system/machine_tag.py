@@ -1,4 +1,7 @@
-"""Tells which nodes share a machine, and so sleep and lose their network together."""
+"""Computes a tag by which nodes recognize that they share a machine.
+
+Such nodes sleep and lose their network together, so they cannot confirm each other's final model.
+"""
 
 import hashlib
 import os
@@ -6,21 +9,22 @@ from contextlib import suppress
 from pathlib import Path
 
 TAG_BYTES = 4
-"""Every heartbeat carries them. Two machines with one tag merely do not confirm each other."""
+"""The length of a tag, which is short because every heartbeat carries it. If two machines get the
+same tag, they merely do not confirm each other."""
 
 
 def machine_tag(run_id: str) -> int:
     """Returns a nonzero tag for this kernel, network namespace and home folder. This blocks.
 
-    It differs between runs, so nobody can follow a machine by it. A host's name would not do: many
-    have the same, and that of a Mac changes with its network.
+    The tag differs between runs, so nobody can track a machine by it. The host name would not do,
+    because many machines have the same one, and a Mac's changes with its network.
     """
     home = os.path.realpath(os.path.expanduser("~"))
     facts: list[object] = [run_id, home]
     try:
         facts.append(Path("/proc/sys/kernel/random/boot_id").read_bytes())
         facts.append(os.readlink("/proc/self/ns/net"))
-    except OSError:  # not Linux
+    except OSError:  # This is not Linux.
         with suppress(OSError):
             folder = os.stat(home)
             facts += [folder.st_ino, getattr(folder, "st_birthtime", None)]

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class MainThreadImport:
-    """One import, which the coroutine given to `run` may ask for by awaiting `perform`."""
+    """Imports one module on the main thread, when the coroutine given to `run` awaits `perform`."""
 
     def __init__(self, module: str) -> None:
         self._module = module
@@ -27,7 +27,10 @@ class MainThreadImport:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the loop may be on the helper thread, where it cannot change signal handlers."""
+        """Whether the import is running.
+
+        The loop may then be on the helper thread, where it cannot change signal handlers.
+        """
         return self._requested.is_set() and not self._finished.is_set()
 
     async def perform(self) -> None:
@@ -36,7 +39,10 @@ class MainThreadImport:
         await self._finished.wait()
 
     def run(self, work: Coroutine[None, None, T]) -> T:
-        """Runs `work` as `asyncio.run` does. An error of the import cancels it, and is raised."""
+        """Runs `work` as `asyncio.run` does.
+
+        If the import fails, `work` is cancelled and the import's error is raised.
+        """
         with asyncio.Runner() as runner:
             loop = runner.get_loop()
             working = loop.create_task(work)

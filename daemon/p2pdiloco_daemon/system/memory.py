@@ -11,7 +11,8 @@ from p2pdiloco.models.devices import best_traits
 from p2pdiloco_daemon.system.cgroups import cgroups, text_of
 
 MAC_FREE_SHARE = 2 / 3
-"""Metal recommends this share of the memory, and macOS and a browser take about the rest."""
+"""The share of a Mac's memory that a run may use. Metal recommends it, and macOS and a browser take
+about the rest."""
 
 _SYSCTL_S = 3.0
 _ROOT = Path("/")
@@ -23,20 +24,23 @@ _CGROUP_FILES = (
 
 
 def free_host_bytes(root: Path = _ROOT) -> int:
-    """The least that the machine and our cgroups have left. Reclaimable cache counts as free."""
+    """Returns the free memory of the machine, or of our cgroups if they have less left.
+
+    Reclaimable cache counts as free.
+    """
     free = [max(psutil.virtual_memory().available, _free_on_mac(root))]
     for group in cgroups("memory", root):
         stat = _counters(group / "memory.stat")
         for limit, usage, prefix in _CGROUP_FILES:
             cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
-            with suppress(ValueError):  # the file is missing, or says "max"
+            with suppress(ValueError):  # The file is missing, or says "max".
                 free.append(int(text_of(group / limit)) - int(text_of(group / usage)) + cache)
     return max(0, min(free))
 
 
 def _free_on_mac(root: Path) -> int:
-    """What `memory_pressure` reports; 0 elsewhere. psutil counts only free and inactive pages,
-    which may be half of that."""
+    """Returns the free memory that macOS's `memory_pressure` reports, or 0 on other systems. psutil
+    counts only free and inactive pages, which may be half of that."""
     if sys.platform == "darwin":
         with suppress(OSError, ValueError, subprocess.SubprocessError):
             command = [str(root / "usr/sbin/sysctl"), "-n", "kern.memorystatus_level"]
@@ -46,14 +50,17 @@ def _free_on_mac(root: Path) -> int:
 
 
 def system_makes_room(needed_bytes: int) -> bool:
-    """Whether a run gets this much although less is free. macOS compresses and swaps other
-    programs, where Linux would kill one."""
+    """Returns whether a run can get this much memory even if less is free. macOS compresses and
+    swaps other programs to make room, whereas Linux would kill one."""
     return sys.platform == "darwin" and needed_bytes <= MAC_FREE_SHARE * total_host_bytes()
 
 
 def free_memory_bytes(device: str) -> int:
-    """The bytes that a device can still allocate. On a GPU it creates a context for this process.
-    The host's figure stands in for that of a device that tells none."""
+    """Returns the bytes that a device can still allocate.
+
+    On a GPU, this creates a context for this process. For a device that reports no figure, the
+    host's is returned.
+    """
     if device == "cpu":
         return free_host_bytes()
     import torch
@@ -67,7 +74,7 @@ def free_memory_bytes(device: str) -> int:
 
 
 def container_limit_bytes(root: Path = _ROOT) -> int | None:
-    """The lowest limit of our cgroups, if it is below the machine's memory."""
+    """Returns the lowest memory limit of our cgroups, or None unless it is below the machine's."""
     texts = (
         text_of(group / files[0]) for group in cgroups("memory", root) for files in _CGROUP_FILES
     )
@@ -76,12 +83,15 @@ def container_limit_bytes(root: Path = _ROOT) -> int | None:
 
 
 def total_host_bytes() -> int:
-    """The memory of the container, or else of the machine."""
+    """Returns the memory limit of the container, or else the machine's memory."""
     return container_limit_bytes() or psutil.virtual_memory().total
 
 
 def count_oom_kills(root: Path = _ROOT) -> int:
-    """Processes killed for lack of memory in our cgroup, else on the machine; 0 if unknown."""
+    """Returns how many processes were killed for lack of memory, or 0 if that is unknown.
+
+    The count is that of our cgroup if it has one, and otherwise the machine's.
+    """
     names = ("memory.events", "memory.oom_control")
     paths = [group / name for group in cgroups("memory", root) for name in names]
     counters = map(_counters, [*paths, root / "proc/vmstat"])
@@ -89,5 +99,6 @@ def count_oom_kills(root: Path = _ROOT) -> int:
 
 
 def _counters(path: Path) -> dict[str, int]:
+    """Parses a kernel file whose lines each have a name and a number."""
     rows = (line.partition(" ") for line in text_of(path).splitlines())
     return {key: int(value) for key, _, value in rows if value.isdecimal()}

@@ -1,8 +1,11 @@
 """Puts queues behind stdout and stderr, so that a held, slow or lost terminal cannot hurt a run.
 
-Streams that lead to one place share a queue, which keeps their order. What is queued survives an
-exec, and an exit. Until `queue_output` is called, and in a forked child, nothing here has any
-effect. What native code writes to descriptors 1 and 2 is not queued.
+A terminal is *held* while it reads nothing, as after Ctrl-S. Streams that lead to the same place
+share a queue, which keeps their order. What is still queued, the *backlog*, survives an exec and an
+exit.
+
+Nothing here has any effect before `queue_output` is called, or in a forked child. What native code
+writes to descriptors 1 and 2 is not queued.
 """
 
 import atexit
@@ -30,12 +33,15 @@ _BACKLOG = "P2PDILOCO_BACKLOG_{}"
 _READ_BYTES = 1 << 16
 
 _queues: dict[int, OutputQueue] = {}
-"""By standard descriptor. Each writes to a duplicate of it."""
+"""The queue of each standard descriptor. A queue writes to a duplicate of its descriptor."""
 
 
 def queue_output() -> None:
-    """Replaces `sys.stdout` and `sys.stderr` for the rest of the process, unless a caller captures
-    them, or no thread can be started, which the command will then report."""
+    """Replaces `sys.stdout` and `sys.stderr` by queued streams, for the rest of the process.
+
+    Nothing is queued if a caller captures the streams, or if no thread can be started. The command
+    reports the latter problem later.
+    """
     if _queues or not _has_standard_streams():
         return
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # `stty tostop` would stop a background job
@@ -47,7 +53,7 @@ def queue_output() -> None:
             with open(int(backlog), "rb") as file:
                 _queues[fd].put(file.read())
         setattr(sys, name, _Stream(fd, getattr(sys, name)))
-    atexit.register(finish_output)  # which comes after the traceback of a crash
+    atexit.register(finish_output)  # It runs after the traceback of a crash is written.
     _start()
 
 
@@ -62,12 +68,12 @@ def write_output(fd: int, data: bytes) -> None:
 
 
 def is_output_behind() -> bool:
-    """Whether stderr is held or slow, so that redrawing would only push lines out of its queue."""
+    """Returns whether stderr is held or slow. Redraws would then push lines out of its queue."""
     return bool((queue := _queues.get(2)) and queue.is_behind)
 
 
 def require_output() -> None:
-    """Raises the OSError with which stdout has refused a command's result, if it has."""
+    """Waits briefly for stdout to be written, and raises the OSError if that has failed."""
     if queue := _queues.get(1):
         queue.drain(DRAIN_S)
         if queue.error:
@@ -75,12 +81,16 @@ def require_output() -> None:
 
 
 def finish_output() -> None:
-    """Ends the queues, also before `os._exit`. A `cat` stays behind with what a held destination
-    has not taken, until that takes it or is closed."""
+    """Ends the queues. It runs at exit, and must also be called before `os._exit`.
+
+    If a held destination has not taken everything, a `cat` process stays behind with the rest,
+    until the destination reads it or is closed.
+    """
     for fd, backlog in _backlogs():
         with suppress(OSError), _file_of(backlog) as file, open(os.devnull, "wb") as nothing:
             for each in _descriptors()[_queues[fd]]:
-                os.dup2(nothing.fileno(), each)  # or the interpreter's last words would block
+                # Otherwise the interpreter's last output would block.
+                os.dup2(nothing.fileno(), each)
             sources = (file.fileno(), _queues[fd].fd, nothing.fileno())
             actions = [(os.POSIX_SPAWN_DUP2, source, i) for i, source in enumerate(sources)]
             os.posix_spawnp("cat", ["cat"], {}, file_actions=actions, setpgroup=0, setsigmask=())
@@ -89,7 +99,7 @@ def finish_output() -> None:
 
 @contextmanager
 def passing_output_on() -> Iterator[None]:
-    """Lets an exec within the block take the backlog along, for its `queue_output`."""
+    """Lets an exec within the block pass the backlog on to the new image's `queue_output`."""
     with ExitStack() as stack:
         stack.callback(_start)
         for fd, backlog in _backlogs():
@@ -103,8 +113,11 @@ def passing_output_on() -> Iterator[None]:
 
 @contextmanager
 def queuing_children() -> Iterator[None]:
-    """Leads descriptors 1 and 2 into the queues, for children that inherit them and end within the
-    block. They see a terminal where this process does."""
+    """Redirects descriptors 1 and 2 into the queues during the block.
+
+    This is for children that inherit the descriptors, and end within the block. They see a terminal
+    if this process does.
+    """
     with ExitStack() as stack:
         for queue, fds in _descriptors().items():
             reading, writing = _channel_like(queue.fd)
@@ -119,6 +132,8 @@ def queuing_children() -> Iterator[None]:
 
 
 class _Descriptor(io.RawIOBase):
+    """A raw stream that writes to descriptor 1 or 2 through its queue."""
+
     def __init__(self, fd: int) -> None:
         self._fd, self.name = fd, f"<{_NAMES[fd]}>"
 
@@ -137,9 +152,11 @@ class _Descriptor(io.RawIOBase):
 
 
 class _Stream(io.TextIOWrapper):
+    """The queued replacement of `sys.stdout` or `sys.stderr`."""
+
     def __init__(self, fd: int, replaced: io.TextIOWrapper) -> None:
         super().__init__(_Descriptor(fd), replaced.encoding, replaced.errors, line_buffering=True)
-        self._replaced = replaced  # which would close the descriptor if it were collected
+        self._replaced = replaced  # If it were collected, it would close the descriptor.
 
 
 def _has_standard_streams() -> bool:
@@ -177,7 +194,7 @@ def _backlogs() -> Iterator[tuple[int, bytes]]:
 
 @contextmanager
 def _file_of(data: bytes) -> Iterator[IO[bytes]]:
-    """Yields a file without a name: in memory if possible, since the disk may be full."""
+    """Yields an unnamed file with `data`. It is in memory if possible, as the disk may be full."""
     in_memory = hasattr(os, "memfd_create")
     with open(os.memfd_create("output"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
         file.write(data)
@@ -187,7 +204,8 @@ def _file_of(data: bytes) -> Iterator[IO[bytes]]:
 
 
 def _channel_like(fd: int) -> tuple[int, int]:
-    """Returns the ends of a terminal of the same size, if `fd` is one, or else of a pipe."""
+    """Returns the read and write ends of a pseudo-terminal like `fd`, or of a pipe if `fd` is no
+    terminal."""
     try:
         size = termios.tcgetwinsize(fd)
         reading, writing = os.openpty()
@@ -206,6 +224,7 @@ def _copy(reading: int, queue: OutputQueue) -> None:
 
 
 def _start() -> None:
+    """Starts the queues' threads. If one cannot be started, output is no longer queued."""
     if not all(queue.start() for queue in _descriptors()):
         backlogs = list(_backlogs())
         _forget()

@@ -1,4 +1,4 @@
-"""A bounded queue before a terminal, pipe or file, so that no writer waits for it or fails."""
+"""A bounded queue in front of a terminal, pipe or file, so that writing never blocks or fails."""
 
 import os
 import select
@@ -10,16 +10,21 @@ from collections.abc import Callable
 from contextlib import suppress
 
 QUEUE_BYTES_MAX = 1 << 20
-"""Some ten thousand lines: more than a night's on a terminal."""
+"""The capacity of a queue: about ten thousand lines, or more than a night's output to a
+terminal."""
 BEHIND_S = 0.5
-"""A terminal that is being read takes its output well within this time."""
+"""A queue counts as behind once it has not been empty for this long. A terminal that is being read
+takes its output well within this time."""
 POLL_S = 0.1
-"""How soon a thread whose destination is held notices that it should stop."""
+"""How soon the thread notices that it should stop, while its destination takes no output."""
 
 
 class OutputQueue:
-    """Writes to `fd` in order, in a thread. It drops the oldest lines when it is full, and those
-    that `fd` refuses, and says so in their place. `on_error` hears of each outage once."""
+    """Writes lines to `fd` in order, from a thread.
+
+    The oldest lines are dropped when the queue is full, as are lines that `fd` refuses. A note in
+    the output says how many were dropped. `on_error` is called once for each outage.
+    """
 
     def __init__(self, fd: int, on_error: Callable[[OSError], None]) -> None:
         self.fd = fd
@@ -33,7 +38,7 @@ class OutputQueue:
         self._batch = b""
         """What the thread has taken from the queue and not yet written."""
         self._batch_lines = 0
-        """The lines that the batch stands for, with those that it reports as dropped."""
+        """The number of lines in the batch, plus those that its note reports as dropped."""
         self._empty_at = 0.0
         self._is_stopped = True
         self._thread: threading.Thread | None = None
@@ -53,7 +58,7 @@ class OutputQueue:
             self._changed.notify_all()
 
     def start(self) -> bool:
-        """Starts writing, or resumes. Returns False at the limit of threads."""
+        """Starts or resumes writing. Returns False if the process cannot have another thread."""
         # The thread inherits this mask, so it never gets a signal that the main thread holds.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
@@ -68,7 +73,10 @@ class OutputQueue:
         return self._thread is not None
 
     def stop(self) -> None:
-        """Ends the thread. One that is stuck within a write, and holds no lock, ends after it."""
+        """Ends the thread.
+
+        If it is stuck in a write, it holds no lock and ends after that write.
+        """
         with self._changed:
             self._is_stopped, thread = True, self._thread
             self._changed.notify_all()
@@ -76,6 +84,7 @@ class OutputQueue:
             thread.join(POLL_S + BEHIND_S)
 
     def drain(self, timeout_s: float) -> None:
+        """Waits until everything is written, for at most `timeout_s`."""
         with self._changed:
             self._changed.wait_for(self._is_empty, timeout_s)
 
@@ -97,6 +106,7 @@ class OutputQueue:
         return line
 
     def _note(self) -> bytes:
+        """Returns the line that reports dropped lines, or nothing if none were dropped."""
         if not self._num_dropped:
             return b""
         lines = "1 line was" if self._num_dropped == 1 else f"{self._num_dropped} lines were"
@@ -110,7 +120,7 @@ class OutputQueue:
                 if select.select([], [self.fd], [], POLL_S)[1]:
                     num_written = self.write_some(self._batch[: select.PIPE_BUF])
                     self.error, self._batch = None, self._batch[num_written:]
-            except BlockingIOError:  # another program has made the terminal non-blocking
+            except BlockingIOError:  # Another program has made the terminal non-blocking.
                 time.sleep(POLL_S)
             except OSError as error:
                 if self.error is None:

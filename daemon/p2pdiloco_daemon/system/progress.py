@@ -1,4 +1,4 @@
-"""Shows progress on stderr: a bar on a terminal, else a line now and then."""
+"""Shows progress on stderr, as a bar on a terminal and as an occasional line elsewhere."""
 
 import os
 import sys
@@ -22,16 +22,17 @@ from p2pdiloco.display import rough_duration
 from p2pdiloco_daemon.system.output import is_output_behind
 
 LINE_EVERY_S = 10.0
-"""Work that ends sooner leaves no line in a log file."""
+"""The interval between lines where there is no terminal. Work that ends sooner leaves no line."""
 
 SPEED_SAMPLES = 30
 """The speed is measured over this many samples, which are at least a second apart."""
 
 STALLED_S = 10.0
-"""Work that has not moved for this long has no speed, so its time left does not run away."""
+"""Work that has not advanced for this long has a speed of zero, so that its estimated time left
+does not grow without bound."""
 
 LEFT_MAX_S = 30 * 86400.0
-"""A longer estimate comes from a trickle, and is not shown."""
+"""The longest time left that is shown. A longer estimate only means that little is arriving."""
 
 
 BAR_COLUMNS = 20
@@ -123,15 +124,18 @@ def progress_bar(what: str) -> Iterator[Progress]:
 
 @contextmanager
 def showing(meter: Meter) -> Iterator[Progress]:
-    """Shows a `progress_bar` whose meter others can read, too."""
+    """Like `progress_bar`, but with a meter that the caller supplies, and so can read too."""
     with (_bar if sys.stderr.isatty() else _lines)(meter) as progress:
         yield progress
 
 
 @contextmanager
 def live_line() -> Iterator[Callable[[str | LiveBar], bool]]:
-    """Yields a function that keeps a text below all other output, or with "" takes it away. That
-    returns False where nothing can be redrawn: in a file, a dumb terminal or a background job."""
+    """Yields a function that keeps a text below all other output, or removes it if given "".
+
+    The function returns False if nothing can be redrawn, as in a file, on a dumb terminal or in a
+    background job.
+    """
 
     def show(text: str | LiveBar) -> bool:
         display = _display()
@@ -155,7 +159,7 @@ def _is_foreground(console: Console) -> bool:
         return False
     try:
         return os.tcgetpgrp(console.file.fileno()) == os.getpgrp()
-    except OSError:  # it is not our controlling terminal, so no shell shares it by job control
+    except OSError:  # It is not our controlling terminal, so job control does not apply.
         return True
 
 
@@ -168,7 +172,7 @@ def _lines(meter: Meter) -> Iterator[Progress]:
         meter.update(done_bytes, total_bytes)
         if time.monotonic() >= written_at + LINE_EVERY_S:
             written_at = time.monotonic()
-            with suppress(OSError):  # a full disk under the log must not end the work
+            with suppress(OSError):  # A full disk under the log must not end the work.
                 sys.stderr.write(f"{meter.what}: {meter}\n")
 
     yield progress
@@ -202,6 +206,7 @@ class _Display(bars.Progress):
             yield _wrapped(self.line) if isinstance(self.line, str) else self.line
 
     def run_if_needed(self) -> None:
+        """Starts the display if it has something to show, and stops it if it has nothing."""
         with suppress(OSError):  # the terminal was closed
             if not (self.tasks or self.line):
                 if self.live.is_started:

@@ -1,4 +1,4 @@
-"""Handles the stop signals: Ctrl-C, SIGTERM, hangup, the supervisor's exit."""
+"""Handles the requests to stop: Ctrl-C, SIGTERM, a hangup, and the supervisor's exit."""
 
 import argparse
 import asyncio
@@ -21,9 +21,10 @@ def add_supervisor_option(parser: argparse.ArgumentParser) -> None:
 
 @contextmanager
 def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
-    """Yields an event that the first signal sets; the second cancels the running task.
+    """Yields an event that the first stop signal sets. A second signal cancels the running task.
 
-    `supervisor_fd` is the read end of an unused pipe, which gets EOF however the supervisor exits.
+    `supervisor_fd` is the read end of a pipe that nobody writes to. It reaches EOF however the
+    supervisor exits, and that sets the event too.
     """
     stop, loop, task = asyncio.Event(), asyncio.get_running_loop(), asyncio.current_task()
     assert task
@@ -66,11 +67,15 @@ def calling_on_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     finally:
         for number in numbers:
             loop.remove_signal_handler(number)
-            signal.signal(number, before[number])  # process 1 would drop it without a handler
+            # Process 1, as in a container, drops a signal that has no handler.
+            signal.signal(number, before[number])
 
 
 async def run_until(event: asyncio.Event, work: Coroutine[None, None, None]) -> None:
-    """Cancels endless work at the event, and waits for it. A single error is raised unwrapped."""
+    """Runs `work` until `event` is set, and then cancels it and waits for it.
+
+    A single error is raised by itself, without an ExceptionGroup.
+    """
     try:
         async with asyncio.TaskGroup() as tasks:
             working = tasks.create_task(work, name="until stopped")
@@ -84,7 +89,10 @@ async def run_until(event: asyncio.Event, work: Coroutine[None, None, None]) -> 
 
 
 def hold_stop_signals() -> None:
-    """Keeps them pending, even through exec and in process 1, until the next `stop_signals`."""
+    """Blocks the stop signals until the next `stop_signals`.
+
+    They stay pending meanwhile, even through an exec and in process 1.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, _numbers())
 
 
@@ -93,7 +101,8 @@ def interruptible() -> Iterator[None]:
     """Makes every stop signal raise KeyboardInterrupt, so that blocking work cleans up."""
     handle = _handler(partial(signal.default_int_handler, signal.SIGINT, None))
     before = {number: signal.signal(number, handle) for number in _numbers()}
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # which `asyncio.run` looks for
+    # `asyncio.run` looks for this handler.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         yield
     finally:
@@ -102,8 +111,11 @@ def interruptible() -> Iterator[None]:
 
 
 def _handler(on_signal: Callable[[], None]) -> Callable[..., None]:
-    """Returns a handler for which a hangup counts only as the first signal. A closed window sends
-    two, from the shell and from the kernel, and neither asks to stop at once."""
+    """Returns a signal handler that ignores a hangup unless it is the first signal.
+
+    A closed window sends two hangups, one from the shell and one from the kernel. The second must
+    not count as a request to stop at once.
+    """
     is_first = True
 
     def handle(number: int, _frame: object = None) -> None:
@@ -116,6 +128,7 @@ def _handler(on_signal: Callable[[], None]) -> Callable[..., None]:
 
 
 def _numbers() -> list[signal.Signals]:
+    """Returns the stop signals. SIGHUP is left out if it is ignored, as under `nohup`."""
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # which `nohup` wants
         numbers.append(signal.SIGHUP)

@@ -13,10 +13,11 @@ from p2pdiloco_daemon.system.log_file import write_to_log_file
 
 _ESSENTIAL_KEY = "is_essential"
 ESSENTIAL = {_ESSENTIAL_KEY: True}
-"""Pass it as a log record's `extra` to show the record in brief output, although no warning."""
+"""The `extra` of a log record that brief output should show, although it is not a warning."""
 
 REPORTED_CAUSE = "reported_cause"
-"""The key in a warning's `extra` for the name of the status's `Cause` that it reports in full."""
+"""A key for a warning's `extra`. Its value names the status `Cause` that the warning reports in
+full, so that `ProblemLog` does not report it again."""
 
 _is_brief = False
 
@@ -36,7 +37,10 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
 
 
 def choose_output(arguments: argparse.Namespace) -> None:
-    """A supervisor keeps or reads the output of its command, so it gets all of it."""
+    """Decides from a command's arguments whether its output is brief.
+
+    A supervised command prints everything, because its supervisor keeps or reads the output.
+    """
     global _is_brief
     is_supervised = getattr(arguments, "supervisor_fd", None) is not None
     _is_brief = not getattr(arguments, "verbose", True) and not is_supervised
@@ -51,8 +55,10 @@ def is_essential(record: object) -> bool:
 
 
 def say(text: str, *, brief: str | None = None, file: TextIO | None = None) -> None:
-    """Prints the text and adds it to the log file. Brief output has `brief` in its place, if
-    that is given, and nothing in place of a `Detail`."""
+    """Prints the text, and adds it to the log file.
+
+    Brief output shows `brief` instead of the text, if that is given, and omits a `Detail`.
+    """
     write_to_log_file(text)
     if not _is_brief:
         print(text, file=file, flush=True)
@@ -71,7 +77,7 @@ def warning_line(text: str) -> str:
 
 def styled(text: str, style: str) -> str:
     """Returns the text in one of rich's styles, if stderr is a terminal that wants colours."""
-    # imported late: commands that print no colours start sooner without it
+    # These are imported late, so that commands that print no colours start sooner.
     from rich.console import Console
     from rich.style import Style
 

@@ -1,4 +1,4 @@
-"""Waits of asyncio that end at a timeout, or at the first of several things."""
+"""Two helpers for asyncio: a wait with a timeout, and a wait for the first of several things."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -6,6 +6,7 @@ from contextlib import suppress
 
 
 async def is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
+    """Waits for the event for at most `timeout_s`, and returns whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
@@ -13,7 +14,7 @@ async def is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
 
 
 async def first_of(*waits: Coroutine[None, None, object]) -> None:
-    """Returns when one has ended, and cancels the others."""
+    """Runs the coroutines until the first one ends, and then cancels the others."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(wait) for wait in waits]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

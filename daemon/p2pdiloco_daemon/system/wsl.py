@@ -1,4 +1,4 @@
-"""Asks Windows about what Linux cannot see under WSL, where it is a virtual machine."""
+"""Asks Windows for what Linux cannot see under WSL, where it runs in a virtual machine."""
 
 import os
 import platform
@@ -25,21 +25,24 @@ def is_wsl() -> bool:
 
 
 def program(name: str) -> str:
-    """Finds a program of Windows, also in a service, whose PATH lacks their folders."""
+    """Returns the path of a Windows program, even in a service, whose PATH lacks such folders."""
     folders = [*os.get_exec_path(), *(str(ROOT / each) for each in _PROGRAM_FOLDERS)]
     return shutil.which(name, path=os.pathsep.join(folders)) or name
 
 
 @cache
 def host_drives() -> list[Path]:
-    """The mounted drives that hold a distribution's virtual disk; C: if Windows does not say."""
+    """Returns the mounted drives that hold a distribution's disk, or C: if Windows does not say."""
     listing = ask("reg.exe", "query", _DISTRIBUTIONS, "/s", "/v", "BasePath")
     letters = re.findall(r"\b([a-z]):\\", listing.lower()) or ["c"]
     return [drive for each in letters if (drive := ROOT / "mnt" / each).is_mount()]
 
 
 def ask(name: str, *arguments: str) -> str:
-    """Returns a program's output, or nothing if it is missing or silent. Blocks."""
+    """Runs a Windows program and returns its output, or "" if it is missing or slow.
+
+    This blocks.
+    """
     try:
         done = subprocess.run(
             [program(name), *arguments], input=b"", capture_output=True, timeout=ANSWER_S

@@ -1,10 +1,10 @@
-"""Calls a function in a child process: one request in, one reply out.
+"""Calls a function in a child process, which takes one request and gives one reply.
 
-The child frees its memory by exiting, may crash or hang without harm to its caller, and is killed
-when the call is cancelled or the caller dies. Both sides share a `ChildFunction`:
+The child frees its memory by exiting, and may crash or hang without harm to its caller. It is
+killed when the call is cancelled or the caller dies. Both sides share a `ChildFunction`:
 
-    reply = await call_in_child(FUNCTION, request)    # the caller
-    serve(FUNCTION, work)                             # the `__main__` block of its module
+    reply = await call_in_child(FUNCTION, request)    # in the caller
+    serve(FUNCTION, work)                             # in the `__main__` block of the module
 """
 
 import asyncio
@@ -38,23 +38,25 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ChildFunction(Generic[Request, Update, Reply]):
-    """The module that serves a function, and its types, which must have a JSON form in pydantic."""
+    """Describes a function that runs in a child: the module that serves it, and its types. pydantic
+    must be able to convert each type to JSON and back."""
 
     module: str
     request: type[Request]
     progress: type[Update]
-    """NoneType if the function reports none."""
+    """The type of a progress report, or NoneType if the function sends none."""
     reply: type[Reply]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeouts:
-    """The limits of a call. Without any, only a watchdog or cancellation ends a hung child."""
+    """The time limits of a call. Without any, only a watchdog or cancellation ends a hung child."""
 
     total_s: float | None = None
     first_progress_s: float | None = None
-    """From the end of the child's imports."""
+    """The time until the first progress report, counted from the end of the child's imports."""
     next_progress_s: float | None = None
+    """The time between two progress reports."""
 
 
 NO_TIMEOUTS = Timeouts()
@@ -75,8 +77,11 @@ class ChildHung(ChildFailed):
 
 @dataclass(frozen=True, slots=True)
 class _Message:
-    """The caller sends "request", and "continue" after each "progress". The child sends "ready",
-    any "progress", and then "reply" or "error"."""
+    """A message between the caller and the child.
+
+    The caller sends "request", and "continue" after each "progress". The child sends "ready", any
+    number of "progress", and then "reply" or "error".
+    """
 
     kind: str
     body: str = ""
@@ -93,10 +98,11 @@ async def call_in_child(
     shares_stderr: bool = False,
     watchdog: Watchdog | None = None,
 ) -> Reply:
-    """Returns the reply once the child is gone. The child waits while `on_progress` runs, which
-    should tell the `watchdog`.
+    """Calls `function` in a new child, and returns the reply once the child has ended.
 
-    Raises UserError for any P2PDilocoError in the child, and ChildFailed for other failures.
+    The child waits while `on_progress` runs. If there is a `watchdog`, `on_progress` should report
+    the progress to it. Raises UserError for any P2PDilocoError in the child, and ChildFailed for
+    other failures.
     """
     child = await _start(function.module, forkserver, stdin, shares_stderr)
     reading = asyncio.create_task(child.read_stderr(), name=function.module)
@@ -126,7 +132,7 @@ def serve(
     function: ChildFunction[Request, Update, Reply],
     work: Callable[[Request, Callable[[Update], None]], Reply],
 ) -> None:
-    """Answers one call with `work(request, report_progress)`."""
+    """Answers one call in the child, with the result of `work(request, report_progress)`."""
     enable_stack_dumps()
     control_fd, stdin_fd = map(int, sys.argv[1:])
     os.dup2(stdin_fd, 0)
@@ -164,6 +170,7 @@ async def _start(
 
 
 async def _unless_hung(reply: Awaitable[T], child: Child[_Message], watchdog: Watchdog) -> T:
+    """Returns the reply. If the watchdog fires first, it logs the stacks and raises ChildHung."""
     receiving = asyncio.ensure_future(reply)
     hang = asyncio.create_task(watchdog.until_hung(child.process.pid), name="watchdog")
     try:
@@ -183,9 +190,9 @@ async def _receive_reply(
     timeouts: Timeouts,
     on_progress: Callable[[Update], Awaitable[None]] | None,
 ) -> Reply:
-    """Raises ConnectionError if the child ends without one."""
+    """Handles the child's messages until its reply. Raises ConnectionError if it sends none."""
     reader = MessageReader([_Message])
-    timeout_s = FORK_S if timeouts.first_progress_s else None  # for the imports
+    timeout_s = FORK_S if timeouts.first_progress_s else None  # This covers the child's imports.
     while data := await _read(child, timeout_s):
         for message in reader.feed(data):
             match message:
@@ -212,13 +219,14 @@ async def _read(child: Child[_Message], timeout_s: float | None) -> bytes:
 
 
 def _cause_of_exit(code: int | None, stderr: str) -> str:
+    """Returns why a child ended without a reply: its signal, or the last error on its stderr."""
     if code == -signal.SIGKILL:
         return "its process was killed, perhaps for lack of memory"
     if code is not None and code < 0:
         return f"its process was killed: {signal.strsignal(-code)}"
     lines = stderr.splitlines() or [f"its process ended with status {code}"]
     errors = [line for line in lines if line.partition(":")[0].endswith("Error")]
-    return (errors or lines)[-1][:300]  # CUDA's errors end in lines of general hints
+    return (errors or lines)[-1][:300]  # CUDA's errors end in lines of general hints.
 
 
 def _messages_from(control: socket.socket) -> Iterator[_Message]:
@@ -229,7 +237,10 @@ def _messages_from(control: socket.socket) -> Iterator[_Message]:
 
 
 def _encode(kind: type[T], value: T, exclude_unset: bool = False) -> str:
-    """Uses `json`, because pydantic's own writer loses NaN and refuses paths that are not UTF-8."""
+    """Returns a value as JSON.
+
+    It uses `json`, because pydantic's own writer loses NaN and refuses paths that are not UTF-8.
+    """
     plain = TypeAdapter(kind).dump_python(value, mode="json", exclude_unset=exclude_unset)
     return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
 

@@ -1,7 +1,8 @@
 """Frames the messages on the socket between the daemon and a child process.
 
-A frame is four bytes big-endian length and a msgpack list `[name of the message, its fields in
-order]`. The messages themselves are dataclasses of `learner.messages` and `rl.worker.messages`.
+A frame is a big-endian length of four bytes, followed by a msgpack list. The list has the name of
+the message, and then its fields in order. The messages themselves are dataclasses, such as those of
+`learner.messages` and `rl.worker.messages`.
 """
 
 import socket
@@ -17,14 +18,14 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 MESSAGE_BYTES_MAX = 1 << 20
-"""The largest have an episode in them: 12 bytes for each of at most 65536 tokens, and the rest. A
-run spec, in `Start`, has at most 512 KiB."""
+"""The largest message. One with an episode takes 12 bytes for each of at most 65,536 tokens, plus
+its other fields. The run spec in `Start` has at most 512 KiB."""
 
 READ_BYTES = 1 << 16
 
 _LENGTH_BYTES = 4
 _UNICODE_ERRORS = "surrogatepass"
-"""A directory's name need not be UTF-8."""
+"""The error handler for strings, which lets a directory's name pass even if it is not UTF-8."""
 
 M = TypeVar("M")
 
@@ -34,13 +35,14 @@ class ChannelError(P2PDilocoError):
 
 
 def pack(message: "DataclassInstance") -> bytes:
+    """Returns the frame of a message, which must not be too large."""
     body = _body(message)
     assert len(body) <= MESSAGE_BYTES_MAX, f"{type(message).__name__} of {len(body)} bytes"
     return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 
 
 def is_too_large(message: "DataclassInstance") -> bool:
-    """Whether `pack` would fail. Ask first where somebody else decides a message's size."""
+    """Returns whether `pack` would fail. Check this first if a peer or a user decides the size."""
     return len(_body(message)) > MESSAGE_BYTES_MAX
 
 
@@ -50,7 +52,7 @@ def _body(message: "DataclassInstance") -> bytes:
 
 
 class MessageReader(Generic[M]):
-    """Cuts a byte stream into messages of the given kinds; ChannelError on anything else."""
+    """Splits a byte stream into messages of the given kinds. Any other raises ChannelError."""
 
     def __init__(self, kinds: Sequence[type[M]]) -> None:
         self._kinds: dict[str, Callable[..., M]] = {kind.__name__: kind for kind in kinds}
@@ -58,7 +60,10 @@ class MessageReader(Generic[M]):
         self._buffer = bytearray()
 
     def receive(self, connection: socket.socket) -> list[M]:
-        """Reads once, and returns the messages that are complete. EOFError if the other is gone."""
+        """Reads once, and returns the completed messages.
+
+        Raises EOFError if the other end is gone.
+        """
         try:
             data = connection.recv(READ_BYTES)
         except ConnectionError as error:
@@ -68,7 +73,7 @@ class MessageReader(Generic[M]):
         return self.feed(data)
 
     def feed(self, data: bytes) -> list[M]:
-        """The messages that `data` completes."""
+        """Adds bytes of the stream, and returns the messages that they complete."""
         self._buffer += data
         messages = []
         while len(self._buffer) >= _LENGTH_BYTES:
@@ -106,6 +111,7 @@ class MessageReader(Generic[M]):
 
 
 def _fits(value: object, hint: object) -> bool:
+    """Returns whether a value has exactly the type of `hint`, which may be a union or a tuple."""
     parts = get_args(hint)
     if get_origin(hint) is tuple:
         return type(value) is tuple and tuple(map(type, value)) == parts

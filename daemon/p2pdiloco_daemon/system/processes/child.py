@@ -1,7 +1,7 @@
 """Starts and stops a child process that has a control socket.
 
-It runs in its own session, so that Ctrl-C in the terminal reaches only the daemon, and it is killed
-together with its descendants. `supervisor` restarts it.
+The child runs in its own session, so that Ctrl-C in the terminal reaches only the daemon. It is
+killed together with its descendants. `supervisor.py` restarts a child that has died.
 """
 
 import asyncio
@@ -29,24 +29,26 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 STOP_TERMINATED_S = 0.8
-"""The wait for the process after SIGTERM."""
+"""The time that a process has to exit after SIGTERM, before it is killed."""
 
 EXIT_S = 10.0
-"""The time that a process has to exit after it closed its socket; torch is slow to go, too."""
+"""The time that a process has to exit after closing its socket. torch is slow to shut down."""
 
 STDERR_TAIL_BYTES = 8192
-"""The kept end of stderr; a traceback through torch is about 4 KB."""
+"""How much of the end of stderr is kept. A traceback through torch takes about 4 kB."""
 
-DUMP_S, DUMPS_MAX = 0.5, 16
-"""The time that a hung process has to write its stacks, and the most processes that are asked."""
+DUMP_S = 0.5
+"""The time that a hung process has to write its stacks."""
+DUMPS_MAX = 16
+"""The most processes of one child's tree that are asked for their stacks."""
 
 _ABORTED_FOR_MEMORY = re.compile("out of memory|std::bad_alloc", re.IGNORECASE)
-"""The last words of a driver, or of C++, before an abort for lack of memory."""
+"""What a driver or C++ prints before it aborts for lack of memory."""
 _EXITED_FOR_MEMORY = re.compile("libgomp: Out of memory")
-"""The last words of OpenMP, which exits with the code 1 instead."""
+"""What OpenMP prints in that case. It does not abort, but exits with code 1."""
 
 C = TypeVar("C", bound="DataclassInstance")
-"""The commands that it takes."""
+"""The type of the commands that a child takes."""
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +61,7 @@ class Connection(Generic[C]):
     writer: asyncio.StreamWriter
     is_ready: bool = False
     installing: set[int] = field(default_factory=set)
-    """Fragments whose `incoming` vector the process has yet to read."""
+    """The fragments whose `incoming` vector in shared memory the process has yet to read."""
 
     @property
     def num_unsent(self) -> int:
@@ -81,9 +83,10 @@ class Child(Connection[C]):
     was_killed_here: bool = False
     stderr_tail: bytes = b""
     _dump: bytes | None = None
-    """Its stderr since it was asked for its stacks."""
+    """What the process has written to stderr since it was asked for its stacks."""
 
     async def read_stderr(self) -> None:
+        """Logs the process's stderr until it closes, and keeps its end."""
         stderr = self.process.stderr
         while stderr and (data := await stderr.read(STDERR_TAIL_BYTES)):
             logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
@@ -92,7 +95,10 @@ class Child(Connection[C]):
                 self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
 
     async def log_stacks(self, headline: str) -> None:
-        """Logs where the process and its descendants are. Kill it afterwards."""
+        """Logs the stacks of the process and its descendants.
+
+        The caller must kill it afterwards.
+        """
         self._dump = b""
         for process in (await asyncio.to_thread(process_tree, self.process.pid))[:DUMPS_MAX]:
             with suppress(psutil.Error):
@@ -117,7 +123,11 @@ class Child(Connection[C]):
         return Death(how, self.name, tuple(map(str.strip, lines)), self._may_lack_memory(lines))
 
     def _may_lack_memory(self, last_lines: Sequence[str]) -> bool:
-        """Goes by the exit code. Only native code that ends the process leaves nothing but text."""
+        """Returns whether the process may have ended for lack of memory.
+
+        The exit code decides. stderr is read only for native code that ends the process itself, and
+        so leaves no code of ours.
+        """
         code = self.process.returncode
         if code == -signal.SIGKILL:
             return not self.was_killed_here
@@ -147,7 +157,7 @@ class Child(Connection[C]):
 
 
 def _signal_name(number: int) -> str:
-    """Returns the name, or the number of a real-time signal that has none."""
+    """Returns a signal's name, or its number if it is a real-time signal without a name."""
     try:
         return signal.Signals(number).name
     except ValueError:
@@ -162,7 +172,10 @@ async def start_child(
     forkserver: Forkserver | None,
     shares_stderr: bool = False,
 ) -> Child[C]:
-    """Runs MODULE CONTROL_FD DATA_FD in a bound child, forked if possible. Raises OSError."""
+    """Starts `python -m MODULE CONTROL_FD DATA_FD` as a child that dies with this process.
+
+    The child is forked from the forkserver if possible, and otherwise executed. Raises OSError.
+    """
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     try:
@@ -179,6 +192,7 @@ async def start_child(
 async def _forked(
     name: str, module: str, fds: Sequence[int], forkserver: Forkserver, shares_stderr: bool
 ) -> ForkedProcess | None:
+    """Forks the child, or returns None if the forkserver is retired or fails."""
     if forkserver.is_retired:
         return None
     try:

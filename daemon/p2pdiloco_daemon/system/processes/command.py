@@ -1,8 +1,10 @@
-"""Runs a `p2pdiloco` command under a supervisor, and carries its events.
+"""Runs a `p2pdiloco` command under a supervisor, and carries the command's events to it.
 
-A supervised command shuts down cleanly when the pipe of `--supervisor-fd` closes, which it does
-however the supervisor ends. With `--events` it puts what the supervisor must know among its output,
-as a JSON text sequence (RFC 7464). No third-party library is imported, for `service.supervisor`.
+A supervised command shuts down cleanly when the pipe of `--supervisor-fd` closes, which happens
+however the supervisor ends. With `--events`, the command mixes what the supervisor must know into
+its output, as a JSON text sequence (RFC 7464).
+
+This module imports no third-party library, because `service.supervisor` uses it.
 """
 
 import json
@@ -18,15 +20,23 @@ from p2pdiloco_daemon.system.output import write_output
 
 EVENTS_FLAG = "--events"
 WHOLE_WARNING = "is_sent_whole"
-"""The attribute of a log record of which a supervisor gets all lines."""
+"""A log record with this attribute is sent to a supervisor in full, and not just its first line."""
 _RECORD_SEPARATOR = b"\x1e"
 LINE_BYTES_MAX = 1 << 16
 _EVENT_CHARACTERS_MAX = 5000
-"""More than any invite. Even if all are escaped as surrogate pairs, they fit a line."""
+"""The most characters of an event's text, which is more than any invite has. They fit into a line
+even if each is escaped as a surrogate pair."""
 
 EventKind = Literal["invite", "staying", "loss", "note", "warning", "error"]
-"""A bootstrap peer serves; it stays after its supervisor; a node's loss has changed; a node says
-something that its owner should see; a warning was logged; the command fails."""
+"""What an event tells the supervisor:
+
+    invite    a bootstrap peer is serving, and this is its invite
+    staying   a bootstrap peer will keep running after its supervisor has ended
+    loss      a node's loss has changed
+    note      a node says something that its owner should see
+    warning   a warning was logged
+    error     the command fails
+"""
 
 _sends_events = False
 
@@ -38,7 +48,7 @@ class Event(NamedTuple):
 
 def cli_command(*arguments: str) -> list[str]:
     """Returns the command line of `p2pdiloco ARGUMENTS` in this installation."""
-    # -P: a json.py in the working directory is not json
+    # With -P, a json.py in the working directory cannot shadow the standard library's.
     return [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments]
 
 
@@ -52,7 +62,7 @@ def sends_events() -> bool:
 
 
 def send_event(kind: EventKind, text: str = "") -> None:
-    """Tells the supervisor, if it has asked for events and is still there."""
+    """Sends an event to the supervisor, if it has asked for events and is still there."""
     if _sends_events:
         record = json.dumps([kind, text[:_EVENT_CHARACTERS_MAX]]).encode()
         write_output(1, _RECORD_SEPARATOR + record + b"\n")
@@ -72,7 +82,7 @@ class WarningEvents(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
-            with suppress(TypeError, ValueError):  # the log's own handler reports a bad format
+            with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
                 text, is_whole = record.getMessage(), hasattr(record, WHOLE_WARNING)
                 send_event("warning", text if is_whole else text.partition("\n")[0])
 
@@ -100,7 +110,7 @@ class CommandOutput:
 
     def _take(self, line: bytes) -> None:
         text, event = parse_line(line)
-        if text and text != self.invite:  # a secret, which no log should have
+        if text and text != self.invite:  # The invite is a secret, which no log should have.
             self.last_line = text
             self._on_line(text)
         match event:
@@ -113,9 +123,9 @@ class CommandOutput:
 
 
 class SupervisedCommand(CommandOutput):
-    """A running command, whose stdin is the supervisor's pipe. Starting it raises OSError.
+    """Starts a command with the supervisor's pipe as its stdin. Starting it raises OSError.
 
-    A thread reads its output, and so calls `on_line` and `on_event`.
+    A thread reads the command's output, so `on_line` and `on_event` are called in that thread.
     """
 
     def __init__(
@@ -139,7 +149,7 @@ class SupervisedCommand(CommandOutput):
         self._reader.start()
 
     def release(self) -> None:
-        """Closes the supervisor's pipe. The command leaves once no process holds that any more."""
+        """Closes the supervisor's pipe. The command leaves once no process holds that pipe open."""
         assert self.process.stdin
         self.process.stdin.close()
 
@@ -153,4 +163,4 @@ class SupervisedCommand(CommandOutput):
             while data := output.read(LINE_BYTES_MAX):
                 self.feed(data)
         self.feed_eof()
-        self.process.wait()  # a bootstrap peer that has stayed has nobody else to reap it
+        self.process.wait()  # A bootstrap peer that has stayed has nobody else to reap it.

@@ -4,19 +4,22 @@ import re
 from dataclasses import dataclass
 
 CRASH_LOOP_DEATHS = 3
-"""From so many deaths in a row on, the description says that it is a crash loop."""
+"""The number of consecutive deaths from which on the description calls them a crash loop."""
 
 OUT_OF_MEMORY_CODE = 75
-"""The exit code of a child that has run out of memory, and cannot take less while it runs."""
+"""The exit code of a child that has run out of memory, and must be restarted to use less."""
 
 _EXCEPTION_LINE = re.compile(r"[\w.]*(Error|Exception)\b")
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
+    """How a child process has ended."""
+
     how: str
     """A phrase such as "exit code 1", or a whole clause if there is no `subject`."""
     subject: str = ""
+    """The child's name, such as "the learner process"."""
     last_lines: tuple[str, ...] = ()
     """The end of the child's stderr."""
     may_lack_memory: bool = False
@@ -24,12 +27,13 @@ class Death:
 
     @property
     def reason(self) -> str:
+        """The full description, for the log."""
         ended = f"{self.subject} ended: " if self.subject else ""
         return "; ".join([f"{self._crash_loop}{ended}{self.how}", *self.last_lines])
 
     @property
     def summary(self) -> str:
-        """The reason without its subject. Of a traceback, only the exception is kept."""
+        """The short description, for the page. Of a traceback, it keeps only the exception."""
         starts = [i for i, line in enumerate(self.last_lines) if _EXCEPTION_LINE.match(line)]
         said = "; ".join(self.last_lines[max(starts, default=0) :])
         how = f"{self._crash_loop}{self.how}"

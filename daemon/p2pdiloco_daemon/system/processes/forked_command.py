@@ -1,6 +1,8 @@
-"""Starts a `p2pdiloco` command as a child, forked if possible, which saves it all of its imports.
+"""Starts a `p2pdiloco` command as a child process.
 
-A forked one gets its arguments, environment and network namespace in a file, and runs `cli.forked`.
+If possible the command is forked from the forkserver, which saves it all of its imports. It then
+runs `cli.forked`, and reads its arguments, environment and network namespace from a file. That file
+is called an *order* here, and has nothing to do with the owner's orders.
 """
 
 import asyncio
@@ -37,8 +39,9 @@ async def start_command(
 ) -> Process | ForkedProcess:
     """Runs `p2pdiloco ARGUMENTS` in its own session, which Ctrl-C does not reach. Raises OSError.
 
-    With `supervisor_fd`, it shuts down cleanly when the other end of that closes. A forked command
-    enters the namespace `network`, and an executed one is wrapped in `prefix`, such as `nsenter`.
+    With `supervisor_fd`, the command shuts down cleanly when the other end of that pipe closes. A
+    forked command enters the namespace `network`. An executed one is instead wrapped in `prefix`,
+    such as `nsenter`.
     """
     supervisor_fds = () if supervisor_fd is None else (supervisor_fd,)
     if forkserver:
@@ -63,7 +66,7 @@ async def start_command(
 def written_order(
     arguments: Sequence[str], network: Path | None, environment: Mapping[str, str]
 ) -> IO[str]:
-    """Returns a file for `receive_order`; `network` is a namespace to enter."""
+    """Returns the file that `receive_order` reads. `network` is a namespace to enter, or None."""
     order = {
         "arguments": arguments,
         "environment": dict(environment),
@@ -76,7 +79,10 @@ def written_order(
 
 
 def enter_network(namespace: Path) -> None:
-    """Moves the calling thread there; OSError (`os.setns` comes with Python 3.12)."""
+    """Moves the calling thread into a network namespace.
+
+    Raises OSError. It calls libc, because `os.setns` needs Python 3.12.
+    """
     libc = ctypes.CDLL(None, use_errno=True)
     with namespace.open("rb") as handle:
         if libc.setns(handle.fileno(), _CLONE_NEWNET) != 0:
@@ -87,7 +93,7 @@ def enter_network(namespace: Path) -> None:
 def receive_order(order_fd: int, output_fd: int, supervisor_fd: int | None = None) -> list[str]:
     """Sets this process up as `written_order` describes, and returns the command's arguments."""
     if supervisor_fd is not None:
-        unbind()  # it shuts down cleanly when the supervisor's pipe closes
+        unbind()  # The command shuts down cleanly when the supervisor's pipe closes.
     with open(order_fd) as file:
         order = json.load(file)
     os.dup2(output_fd, 1)

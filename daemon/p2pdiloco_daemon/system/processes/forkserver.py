@@ -1,11 +1,12 @@
-"""A process that preloads imports and forks children, which start at once.
+"""The forkserver, a process that imports the large libraries once and then forks children.
 
-Importing torch and transformers takes a core 5 s or more at each start. The forkserver is forked
-from the daemon before that has a loop or sockets, and imports what the daemon has not.
+Importing torch and transformers takes 5 s or more of CPU time, which each child would otherwise
+pay. The forkserver is forked from the daemon before the daemon has an event loop or sockets, and
+imports what the daemon has not. A request to fork is called an *order* here.
 
-It forks twice, and Linux reparents the orphan to the daemon, a *subreaper*, which waits for it as
-for any child. On other systems, or once the forkserver has died or any child has hung, `child` uses
-exec instead.
+For each child it forks twice. Linux then reparents the orphan to the daemon, which is a *subreaper*
+and waits for it as for any child. `child.py` uses exec instead on other systems, and once the
+forkserver has died or any child has hung.
 """
 
 import asyncio
@@ -30,11 +31,11 @@ from p2pdiloco_daemon.system.processes.parent_death import bind_to
 from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 
 FORK_S = 120.0
-"""The time limit of a fork, with the imports before it, on a busy machine."""
+"""The time limit of a fork. It allows for the imports before it, on a busy machine."""
 
 PRELOADED = ("p2pdiloco_daemon.learner.process", "transformers.models.llama.modeling_llama")
-"""Each node has a learner, and most learn a model of this family, which transformers would import
-once it is built."""
+"""The modules that are preloaded by default. Every node has a learner, and most train a model of
+the Llama family, which transformers would import only when the model is built."""
 
 COMMANDS = (
     *PRELOADED,
@@ -75,7 +76,7 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
     def send_signal(self, number: int) -> None:
-        if self.returncode is None:  # else its id may be another's
+        if self.returncode is None:  # Once it is reaped, its id may belong to another process.
             os.kill(self.pid, number)
 
     def _on_end(self) -> None:
@@ -87,7 +88,7 @@ class ForkedProcess:
 
 
 class Forkserver:
-    """The daemon's side; made by `running_forkserver`."""
+    """The daemon's handle on a forkserver, which `running_forkserver` starts."""
 
     def __init__(self, orders: socket.socket, pid: int) -> None:
         self.pid = pid
@@ -95,12 +96,18 @@ class Forkserver:
         self._orders = orders
 
     def retire(self) -> None:
-        """Makes all later children start by exec. Call it when a child has hung: the cause may be
-        a lock that the forkserver inherited while it was held, which would hang every child."""
+        """Makes all later children start by exec.
+
+        Call it when a child has hung. The cause may be a lock that was held when the forkserver was
+        forked, and such a lock would hang every child.
+        """
         self.is_retired = True
 
     async def fork(self, module: str, stderr_fd: int, fds: Sequence[int]) -> ForkedProcess:
-        """Runs MODULE FDS... in a new process with its own session, or raises OSError."""
+        """Forks a process with its own session, which runs `python -m MODULE FDS...`.
+
+        Raises OSError.
+        """
         reply, pid_end = socket.socketpair()
         with reply:
             with pid_end:
@@ -110,7 +117,7 @@ class Forkserver:
                 async with asyncio.timeout(FORK_S):
                     pid = await asyncio.get_running_loop().sock_recv(reply, _PID_BYTES)
             except TimeoutError:
-                self._orders.close()  # it is not asked again: each would wait as long
+                self._orders.close()  # Each further request would wait just as long.
                 raise TimeoutError(f"not done within {FORK_S:.0f} s") from None
         if not pid:
             raise ConnectionError("the forkserver has ended")
@@ -134,23 +141,28 @@ async def reading(source: socket.socket) -> asyncio.StreamReader:
 
 
 def order(orders: socket.socket, module: str, fds: Sequence[int]) -> None:
-    """Asks `serve` to fork. `fds` are a socket for the pid, stderr, and the child's arguments."""
+    """Asks the forkserver's `serve` for a child.
+
+    `fds` are a socket on which the child reports its pid, the child's stderr, and then the
+    descriptors that are its arguments.
+    """
     assert len(module) <= _ORDER_BYTES and len(fds) <= _FDS_MAX
     socket.send_fds(orders, [module.encode()], fds)
 
 
 @contextmanager
 def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
-    """Yields a forkserver, or None if there can be none. Children inherit files already open.
+    """Yields a forkserver, or None if this system cannot have one.
 
-    No thread but the caller's may have run torch; `main_thread_import` explains why.
+    Its children inherit the files that are open now. No thread but the caller's may have run torch,
+    for the reason that `main_thread_import` gives.
     """
     if not has_pidfds():
         yield None
         return
     adopt_orphans()
     me = os.getpid()
-    sys.stdout.flush()  # or each child would write it again
+    sys.stdout.flush()  # Otherwise each child would write the buffered text again.
     ours, theirs = order_sockets()
     with ours:
         with theirs:
@@ -171,10 +183,11 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
 
 @contextmanager
 def forkserver_on_demand(shared: str, preloaded: Sequence[str]) -> Iterator[GetForkserver]:
-    """Starts no forkserver until one is needed, so that a command can tell mistakes at once.
+    """Yields a function that starts the forkserver when it is first called.
 
-    This process imports the module `shared` before it forks, so one import serves both. The first
-    call must come before it has an event loop.
+    A command can thus report a user's mistake before it pays for any import. This process imports
+    the module `shared` before it forks, so that one import serves both processes. The first call
+    must come before this process has an event loop.
     """
     with ExitStack() as stack:
 
@@ -187,7 +200,10 @@ def forkserver_on_demand(shared: str, preloaded: Sequence[str]) -> Iterator[GetF
 
 
 def _fork_if_possible() -> int | None:
-    """Returns None at the process limit; the error is reported when a child is needed."""
+    """Forks, or returns None at the limit of processes.
+
+    That limit is reported later, when a child is needed.
+    """
     with suppress(OSError):
         return os.fork()
     return None
@@ -204,10 +220,10 @@ def order_sockets() -> tuple[socket.socket, socket.socket]:
 
 
 def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
-    """Forks children for `parent` until it exits or closes the socket.
+    """Runs the forkserver, which forks children until `parent` exits or closes the socket.
 
-    A failed import leaves half a package behind, which a second one may accept. So the next child
-    reports that error, and is the last.
+    A failed import leaves a partly imported package behind, which a second import may accept. The
+    next child therefore reports the first error, and the forkserver then ends.
     """
     os.setsid()
     if not bind_to(parent):
@@ -224,7 +240,7 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
             return
         module = message.decode()
         error = error or _import([module])
-        gc.freeze()  # the children's collector skips these objects, so their pages stay shared
+        gc.freeze()  # The children's collector skips frozen objects, so their pages stay shared.
         if os.fork() == 0:
             orders.close()
             _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, error, *fds))
@@ -236,6 +252,7 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
 
 
 def _import(modules: Sequence[str]) -> Exception | None:
+    """Imports the modules, and returns the first error instead of raising it."""
     try:
         for module in modules:
             import_lasting(module)
@@ -271,7 +288,8 @@ def _run_child(
     setproctitle(" ".join([sys.executable, "-m", *sys.argv]))
     os.write(pid_fd, str(os.getpid()).encode())
     os.close(pid_fd)
-    sys.modules.pop(module, None)  # it has been imported, not run
+    # The forkserver has imported it, but it must now run as `__main__`.
+    sys.modules.pop(module, None)
     run_child_module(module, error)
 
 

@@ -1,10 +1,10 @@
-"""Binds a child to its parent, so that it is killed when the parent dies.
+"""Binds a child to its parent, so that the child is killed when the parent dies.
 
     python -P -m p2pdiloco_daemon.system.processes.parent_death PARENT_PID MODULE ARGUMENTS...
 
-runs a module as `python -m` does. It binds itself first, because the parent may be killed during
-the import of torch, which takes minutes on a busy machine. On Linux the kernel then kills it with
-its parent; elsewhere the module itself must check.
+This command runs a module as `python -m` does. It binds itself first, because the parent may be
+killed during the import of torch, which takes minutes on a busy machine. Only Linux can kill a
+process with its parent. On other systems, the module itself must check for the parent's death.
 """
 
 import ctypes
@@ -25,7 +25,7 @@ def bound_command(module: str, *arguments: str) -> list[str]:
     """
     return [
         sys.executable,
-        "-P",  # a torch.py in the working directory is not torch
+        "-P",  # With -P, a torch.py in the working directory cannot shadow the real one.
         *("-m", "p2pdiloco_daemon.system.processes.parent_death", str(os.getpid())),
         *(module, *arguments),
     ]
@@ -46,7 +46,7 @@ def unbind() -> None:
 def main() -> None:
     parent, module, *arguments = sys.argv[1:]
     if bind_to(int(parent)):
-        enable_stack_dumps()  # an import may hang too
+        enable_stack_dumps()  # An import may hang too.
         sys.argv = [module, *arguments]
         run_child_module(module)
 

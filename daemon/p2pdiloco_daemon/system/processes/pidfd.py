@@ -1,6 +1,7 @@
-"""Descriptors that become readable when a process ends; see pidfd_open(2).
+"""Opens pidfds, the descriptors that become readable when a process ends; see pidfd_open(2).
 
-A Python that was built for old kernels, such as conda's, lacks `os.pidfd_open` on any kernel.
+The system call is made directly, because a Python that was built for old kernels, such as conda's,
+lacks `os.pidfd_open` on any kernel.
 """
 
 import ctypes
@@ -8,11 +9,11 @@ import os
 import sys
 
 _SYS_PIDFD_OPEN = 434
-"""The same on all architectures for which torch is built."""
+"""The number of the system call, which is the same on all architectures that torch supports."""
 
 
 def pidfd_open(pid: int) -> int:
-    """Opens one, on Linux only. Raises ProcessLookupError if there is no such process."""
+    """Opens a pidfd, on Linux only. Raises ProcessLookupError if there is no such process."""
     syscall = ctypes.CDLL(None, use_errno=True).syscall
     fd: int = syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
     if fd < 0:
@@ -21,7 +22,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def has_pidfds() -> bool:
-    """Returns False outside Linux, before its version 5.3, and in some sandboxes."""
+    """Returns whether pidfds work. They need Linux 5.3 or newer, and some sandboxes lack them."""
     if sys.platform != "linux":
         return False
     try:

@@ -5,10 +5,11 @@ from contextlib import suppress
 from pathlib import Path
 
 NICENESS = 10
-"""A tenth of a core's time where something else wants all of it."""
+"""At this niceness, a child gets a tenth of a core that another program wants all of."""
 
 _AUTOGROUP = Path("/proc/self/autogroup")
-"""Where Linux schedules by session, only this value counts, since each child has its own."""
+"""The niceness of this process's session. Where Linux schedules by session, only this value counts,
+because each child has a session of its own."""
 
 
 def work_in_background() -> None:

@@ -1,8 +1,8 @@
-"""The memory that the daemon shares with a process of its own.
+"""The memory through which the daemon and a child process exchange fragments.
 
-One anonymous memory file with two areas of float32, each with one flat vector per fragment:
-`incoming` (written by the daemon, installed by the process) and `outgoing` (written by the process,
-copied away by the daemon). It has no lock: messages say who may touch which vector.
+It is one anonymous file with two areas, each of which has one flat float32 vector per fragment. The
+daemon writes `incoming`, and the child installs from it. The child writes `outgoing`, and the
+daemon copies from it. There is no lock, because messages say who may touch which vector.
 """
 
 import importlib
@@ -19,7 +19,7 @@ import numpy.typing as npt
 Vector = npt.NDArray[np.float32]
 
 _MOVED_VALUES = 1 << 20
-"""The bytes that `move_out` holds twice at a time."""
+"""The number of values that `move_out` copies at a time. Only these are in memory twice."""
 
 
 class SharedTensors:
@@ -34,13 +34,16 @@ class SharedTensors:
         self.outgoing: tuple[Vector, ...] = tuple(vectors[len(fragment_sizes) :])
 
     def discard(self, vector: Vector) -> None:
-        """Returns the pages that lie wholly in a part of this memory to the system, where that is
-        supported. The part's content is undefined afterwards."""
+        """Frees the pages that lie wholly within `vector`, a part of this memory, where that is
+        supported.
+
+        The content of `vector` is undefined afterwards.
+        """
         offset = vector.ctypes.data - self.incoming[0].ctypes.data
         start = offset + -offset % mmap.PAGESIZE
         length = (offset + vector.nbytes - start) // mmap.PAGESIZE * mmap.PAGESIZE
         if length > 0 and hasattr(mmap, "MADV_REMOVE"):
-            with suppress(OSError):  # some sandboxes do not implement it
+            with suppress(OSError):  # Some sandboxes do not implement it.
                 self._memory.madvise(mmap.MADV_REMOVE, start, length)
 
     def move_out(self, vector: Vector) -> Vector:
@@ -59,8 +62,11 @@ def memory_bytes(fragment_sizes: Sequence[int]) -> int:
 
 
 def open_memory_file(num_bytes: int) -> int:
-    """Returns the descriptor of an anonymous file of `num_bytes` zeros. One with a size is never
-    written to a disk, and on macOS it can only be mapped. An empty one is for any use."""
+    """Returns the descriptor of an anonymous file of `num_bytes` zeros.
+
+    A file with a size is never written to a disk, and on macOS it can only be mapped. An empty file
+    can be used in any way.
+    """
     if hasattr(os, "memfd_create"):
         fd = os.memfd_create("p2pdiloco-learner")
     elif num_bytes:

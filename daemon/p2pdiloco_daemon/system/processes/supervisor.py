@@ -24,10 +24,12 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 RESTART_DELAY_MAX_S = 60.0
-"""Restarts wait 1, 2, 4, ... seconds, at most this; imports alone keep a core busy for 4 s."""
+"""The longest delay of a restart. Delays double from 1 s, because each start keeps a core busy with
+imports for 4 s."""
 
 HEALTHY_S = 60.0
-"""A process that has run this long was no crash at the start: the next delay is 1 s again."""
+"""A process that has run for this long did not crash at its start, so the next delay is 1 s
+again."""
 
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
@@ -36,14 +38,18 @@ REAP_S = 3.0
 UNKILLABLE = "but it does not exit: if it is stuck in a driver, restart this machine"
 
 C = TypeVar("C", bound="DataclassInstance")
-"""The commands that it takes."""
+"""The type of the commands that the child takes."""
 M = TypeVar("M", bound="DataclassInstance")
-"""The messages that it sends."""
+"""The type of the messages that the child sends."""
 K = TypeVar("K", bound="Supervisor")  # type: ignore[type-arg]
 
 
 class Supervisor(ABC, Generic[C, M]):
-    """Runs one process at a time. After `goodbye` it has `asked_s` to exit before SIGTERM."""
+    """Keeps one child process running, and restarts it until `stop` is called.
+
+    A subclass names the `module` that the child runs, and the `messages` that it sends. To stop the
+    child, the supervisor sends `goodbye`, and waits `asked_s` before it sends SIGTERM.
+    """
 
     name: str
     """The subject of log messages, such as "the learner process"."""
@@ -93,7 +99,10 @@ class Supervisor(ABC, Generic[C, M]):
             self._ended.set()
 
     async def stop(self) -> None:
-        """Ends the process for good: asked, then terminated, then killed."""
+        """Ends the process for good.
+
+        It is first asked to exit, then terminated, and then killed.
+        """
         self._stopping.set()
         try:
             if child := self._child:
@@ -110,12 +119,13 @@ class Supervisor(ABC, Generic[C, M]):
         child.kill()
 
     def _has_work(self) -> bool:
-        """Whether the process owes a message."""
+        """Returns whether a message is expected from the process, so that silence counts as a
+        hang."""
         return True
 
     @abstractmethod
     def _start_command(self) -> C:
-        """The first command to a new process."""
+        """Returns the first command to a new process."""
 
     @abstractmethod
     async def _deliver(self, child: Child[C], message: M) -> None:
@@ -123,7 +133,7 @@ class Supervisor(ABC, Generic[C, M]):
 
     @abstractmethod
     async def _run_alongside(self, child: Child[C]) -> None:
-        """Runs beside the process; cancelled when it ends."""
+        """Does background work for the process, and is cancelled when the process ends."""
 
     @abstractmethod
     def _report_crash(self, death: Death, restart_in_s: float) -> None:
@@ -174,7 +184,7 @@ class Supervisor(ABC, Generic[C, M]):
         return child.death()
 
     async def _started(self) -> Child[C] | None:
-        """Returns None if `stop` came first."""
+        """Starts the process, or returns None if `stop` is called first."""
         starting: asyncio.Task[Child[C]] = asyncio.create_task(
             start_child(self.name, self.module, self._threads, self._memory_fd, self._forkserver)
         )
@@ -187,7 +197,8 @@ class Supervisor(ABC, Generic[C, M]):
             stopping.cancel()
 
     async def _receive_until_hung(self, child: Child[C]) -> str | None:
-        """Like `_receive`, but also returns if the process hangs."""
+        """Like `_receive`, but also returns if the process hangs, with a description of the
+        hang."""
 
         def is_awaited() -> bool:
             return self._has_work() and not self._is_delivering
@@ -211,7 +222,7 @@ class Supervisor(ABC, Generic[C, M]):
         try:
             while data := await child.reader.read(READ_BYTES):
                 self._watchdog.progress()
-                self._is_delivering = True  # which may wait for a merge in the worker thread
+                self._is_delivering = True  # Delivering may wait for a merge in the worker thread.
                 for message in reader.feed(data):
                     await self._deliver(child, message)
                 self._is_delivering = False
@@ -226,7 +237,8 @@ class Supervisor(ABC, Generic[C, M]):
 
 async def _reap_group(leader: int) -> None:
     """Reaps a dead child's children, such as a learner's ranks, which the daemon has adopted."""
-    with suppress(ChildProcessError, TimeoutError):  # none is left, or one is stuck in a driver
+    # No process is left, or one is stuck in a driver.
+    with suppress(ChildProcessError, TimeoutError):
         async with asyncio.timeout(REAP_S):
             while True:
                 if not os.waitpid(-leader, os.WNOHANG)[0]:  # noqa: ASYNC222 (it never waits)
@@ -235,8 +247,11 @@ async def _reap_group(leader: int) -> None:
 
 @asynccontextmanager
 async def kept_alive(make: Callable[[int], K], sizes: Sequence[int]) -> AsyncIterator[K]:
-    """Runs the keeper that `make` builds from a shared memory file for vectors of these sizes. An
-    exception in the block or in an event handler is raised as an ExceptionGroup."""
+    """Runs a supervisor during the block, and stops it afterwards.
+
+    `make` builds the supervisor from the descriptor of a shared memory file, which holds vectors of
+    these `sizes`. An exception in the block or in an event handler is raised as an ExceptionGroup.
+    """
     memory_fd = open_memory_file(memory_bytes(sizes))
     try:
         keeper = make(memory_fd)

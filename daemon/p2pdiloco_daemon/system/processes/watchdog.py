@@ -1,7 +1,8 @@
 """Detects a hung child: a learner, a rollout worker or an evaluation.
 
-A child is hung once it has had work and made no progress until its deadline. Polls are counted, not
-seconds, so a machine may sleep. docs/explanation/failures.md has the deadlines.
+While a child has work and reports no progress, each poll *charges* it some time. The child counts
+as hung when the charged time reaches its deadline. We count polls, not seconds, so a suspend does
+not trigger this. docs/explanation/failures.md lists the deadlines.
 """
 
 import asyncio
@@ -15,26 +16,35 @@ import psutil
 
 POLL_S = 2.0
 HEARTBEAT_S = 5.0
-"""The interval at which a child that waits or evaluates reports."""
+"""The interval at which a child reports while it waits or evaluates."""
 STOPPED_S = 20.0
-"""The deadline of a process that a signal has stopped, which no slow machine explains."""
+"""The deadline of a process that a signal has stopped. It is short, because a slow machine cannot
+explain that state."""
 DEADLINE_S = 60.0
 LONG_DEADLINE_S = 300.0
 """The deadline where any step may take minutes, as with a recompilation or a float64 replay."""
-MARGIN, SILENCES_KEPT = 10, 32
-"""The deadline is at least `MARGIN` times the longest of the last silences."""
-LENGTHY_IDLE, LENGTHY_BUSY = 2, 10
-"""The deadlines that a lengthy activity may spend asleep, or computing."""
+MARGIN = 10
+"""The deadline is at least this many times the longest of the recent silences."""
+SILENCES_KEPT = 32
+LENGTHY_IDLE = 2
+"""A lengthy activity gets this many deadlines while the process is idle."""
+LENGTHY_BUSY = 10
+"""A lengthy activity gets this many deadlines while the process computes or uses the disk."""
 SCORING_DOUBLINGS_MAX = 2
-"""An evaluation reports after each layer, so a slow one needs no more, and others wait for it."""
+"""How often the deadline of an evaluation may double after hangs. An evaluation reports after each
+layer, so a slow one needs no more, and other work waits for it."""
 
-BUSY_CORES, BUSY_BYTES = 0.02, 1 << 15
-"""Less than this in a poll is the noise of background threads."""
+BUSY_CORES = 0.02
+BUSY_BYTES = 1 << 15
+"""A process that uses less CPU and disk than this in a poll is idle, but for background threads."""
 STARVED_CORES = 0.1
-"""A process that waits for a core or a disk is charged its CPU time, and at least this share."""
+"""A busy process is charged only its CPU time, since it may be waiting for a core or a disk. It is
+charged at least this share of each poll, so that it cannot hang forever."""
 
 
 class Activity(Enum):
+    """What a child is doing. The values complete a message that ends in "while"."""
+
     LOADING = "loading"
     WARMING_UP = "warming up"
     WARMING_UP_GPU = "warming up its GPU"
@@ -68,7 +78,7 @@ class Usage(NamedTuple):
 
 
 class Watchdog:
-    """Watches one process after the other, and is more patient after a hang."""
+    """Watches one process after another. After a hang, it doubles the deadline of that activity."""
 
     def __init__(self, deadline_s: float = DEADLINE_S) -> None:
         self.activity = Activity.LOADING
@@ -90,8 +100,11 @@ class Watchdog:
         self._silent_s = self._charged_s = self._stopped_s = 0.0
 
     async def until_hung(self, pid: int, has_work: Callable[[], bool] = lambda: True) -> str:
-        """Returns how the process hangs. Withdrawn work does not reset the count, because callers
-        time out sooner."""
+        """Waits until the process hangs, and returns a description of the hang.
+
+        Polls in which `has_work` is false are not charged. They do not reset the count either,
+        because callers time out and withdraw their work before the deadline.
+        """
         usage, age_s = None, 0.0
         while self._charged_s < self._deadline_s:
             await asyncio.sleep(POLL_S)
@@ -102,7 +115,8 @@ class Watchdog:
                 self._charge(before or usage or Usage(), usage or Usage())
             if self._stopped_s >= STOPPED_S:
                 return f"it was stopped for {STOPPED_S:.0f} s while {self.activity.value}"
-        if age_s < MARGIN * self._silent_s:  # it may only be slow, unless it has long kept up
+        # Unless the process has kept up for long, it may only be slow.
+        if age_s < MARGIN * self._silent_s:
             self._doublings[self.activity] += 1
         silence = f"it had work and said nothing for {self._silent_s:.0f} s"
         return f"{silence} while {self.activity.value}"
@@ -115,6 +129,7 @@ class Watchdog:
         return max(self._least_s, MARGIN * max(self._silences_s)) * 2.0**doublings
 
     def _charge(self, before: Usage, usage: Usage) -> None:
+        """Charges one poll of silence, given the usage at the previous poll and at this one."""
         cores = (usage.cpu_s - before.cpu_s) / POLL_S
         uses_disk = usage.disk_bytes - before.disk_bytes >= BUSY_BYTES
         is_busy = cores >= BUSY_CORES or uses_disk or usage.status == psutil.STATUS_RUNNING
@@ -136,11 +151,16 @@ def process_tree(pid: int) -> list[psutil.Process]:
 
 
 def usage_of(pid: int) -> Usage:
+    """Returns the state of a process, and the CPU time and disk traffic of its tree.
+
+    This blocks.
+    """
     status, cpu_s, disk_bytes = Usage()
     for process in process_tree(pid):
-        with suppress(psutil.Error):  # it has just ended
+        with suppress(psutil.Error):  # The process has just ended.
             status = process.status() if process.pid == pid else status
-            cpu_s += sum(process.cpu_times()[:4])  # with that of ended children, such as compilers
+            # This includes the time of ended children, such as compilers.
+            cpu_s += sum(process.cpu_times()[:4])
             if hasattr(process, "io_counters"):  # macOS has none
                 counters = process.io_counters()
                 disk_bytes += counters.read_bytes + counters.write_bytes
