@@ -48,7 +48,8 @@ def open_gate(
     A certificate is made from `invite_text` if the node needs a new one. Only the certificate is
     kept on disk, never the invite's key. Raises UserError if the node is not a member. This blocks.
     """
-    path, invite = node_dir.directory / CERTIFICATE_FILE, invite_text and read_invite(invite_text)
+    path = node_dir.directory / CERTIFICATE_FILE
+    invite = invite_text and read_invite(invite_text)
     new = invite.certificate_for(identity.peer_id) if invite else None
     try:
         certificate = _read_certificate(path, node_dir, identity.peer_id)
@@ -57,7 +58,8 @@ def open_gate(
             raise UserError(f"{path} is {error}; {NEEDS_INVITE}") from error
         certificate = None
     if new and (certificate is None or _replaces(new, certificate, orders)):
-        write_whole(path, (certificate := new).pack(), ())
+        certificate = new
+        write_whole(path, certificate.pack(), ())
     if certificate is None:
         return None
     gate = Gate(identity, node_dir.owner, certificate, orders)
@@ -90,12 +92,15 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
 
     Raises UserError once the node is no longer a member.
     """
-    complaint, has_failed = None, False
+    complaint = None
+    has_failed = False
     while True:
         _require_member(gate)
         if gate.complaint and gate.complaint != complaint:
-            logger.warning("%s", complaint := gate.complaint)
-        if (certificate := gate.certificate) != saved:
+            complaint = gate.complaint
+            logger.warning("%s", complaint)
+        certificate = gate.certificate
+        if certificate != saved:
             try:
                 await asyncio.to_thread(write_whole, path, certificate.pack(), ())
                 saved = certificate
@@ -106,7 +111,8 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
 
 
 def _require_member(gate: Gate) -> None:
-    if refusal := gate.refusal_of(gate.certificate):
+    refusal = gate.refusal_of(gate.certificate)
+    if refusal:
         raise UserError(_ADVICE[refusal])
 
 

@@ -91,7 +91,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
         ):
-            if signed := await _until_stopped(find_spec(context), context.stop):
+            signed = await _until_stopped(find_spec(context), context.stop)
+            if signed:
                 if signed.spec.security.members_only and context.gate is None:
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
@@ -142,7 +143,9 @@ async def _provision(
 ) -> Provisioner:
     """Gets the files that the first step needs, if the run has any, and returns their
     provisioner."""
-    status, network, run_id = context.status, context.network, context.node_dir.run_id
+    status = context.status
+    network = context.network
+    run_id = context.node_dir.run_id
     members = partial(find_members, network, run_id, storage)
     donors = Donors(context.exchange, first_peers(context.node_dir), members, network.may_send_bulk)
     provisioner = Provisioner(
@@ -164,7 +167,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     """Builds the storage, the core and the learner, and trains until the node is stopped."""
     workload = _choose_workload(context, signed)
     context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
-    control, options = context.control, context.options
+    control = context.control
+    options = context.options
     context.status.idle_gpus = options.idle_gpus
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
     cache = await asyncio.to_thread(
@@ -174,7 +178,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
         await stack.enter_async_context(awake)
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        directory, writes = context.node_dir.directory, control.limits.write_bytes_per_day
+        directory = context.node_dir.directory
+        writes = control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         provisioning = _provision(context, signed.spec, storage, workload)
         provisioner = await _until_stopped(provisioning, context.stop)
@@ -182,14 +187,15 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
             return
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
-        shell, report = node.shell, LearnerReport()
+        shell = node.shell
+        report = LearnerReport()
         await stack.enter_async_context(workload.opened(shell, report))
         run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
         node.reporter.learner = report
         node.reporter.workload = workload
-        owner = node.start()
+        core_task = node.start()
         learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
         if context.lender:
@@ -207,7 +213,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
             task.cancel()
         if not control.must_stop:  # Otherwise the controller has said why, as for a pause.
             logger.info("leaving", extra=ESSENTIAL)
-        await _leave(shell, learner, workload, owner)
+        await _leave(shell, learner, workload, core_task)
         shell.save()
 
 
@@ -280,7 +286,7 @@ def _say_with_loss(context: NodeContext, words: str) -> None:
 
 
 async def _leave(
-    shell: NodeShell, learner: Learner, workload: Workload, owner: asyncio.Task[None]
+    shell: NodeShell, learner: Learner, workload: Workload, core_task: asyncio.Task[None]
 ) -> None:
     """Stops the learner and the workload, says goodbye to the peers, and waits for the core to
     end."""
@@ -288,7 +294,7 @@ async def _leave(
         stops.create_task(learner.stop())
         stops.create_task(workload.stop())
     await shell.leave(GOODBYE_S)
-    await owner
+    await core_task
 
 
 def _learning(
@@ -296,10 +302,12 @@ def _learning(
 ) -> AbstractAsyncContextManager[Learner]:
     """Returns the context that runs the learner: a child process, or the user's attached script."""
     options = _learner_options(context, run)
-    on_event, anchors = partial(_on_learner, run), run.storage.replica.anchors
+    on_event = partial(_on_learner, run)
+    anchors = run.storage.replica.anchors
     if context.scripts is None:
         return running_learner(options, on_event, worker)
-    finished, node = run.shell.finished, run.shell.node.state
+    finished = run.shell.finished
+    node = run.shell.node.state
     return attached_learner(options, on_event, worker, context.scripts, anchors, finished, node)
 
 
@@ -323,7 +331,8 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
 
 def _budget(context: NodeContext, run: RunContext) -> int:
     """Returns the bytes of host memory that the node's limit leaves for learner and workload."""
-    if (limit := context.control.limits.memory_bytes) is None:
+    limit = context.control.limits.memory_bytes
+    if limit is None:
         return UNLIMITED
     taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
     left = max(0, limit - taken)

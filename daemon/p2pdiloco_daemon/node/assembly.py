@@ -77,7 +77,8 @@ class OpenNode:
     def __init__(
         self, peer: PeerContext, spec: RunSpec, shell: NodeShell, tasks: asyncio.TaskGroup
     ) -> None:
-        self.shell, self.tasks = shell, tasks
+        self.shell = shell
+        self.tasks = tasks
         self.look_again = asyncio.Event()
         """Set when members should be looked for at once."""
         self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
@@ -86,11 +87,13 @@ class OpenNode:
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
         if shell.storage.disk.keeps_budget:
             self.reporter.save_period_s = save_period_s(spec, shell.storage.disk.write_limit)
-        self._peer, self._spec = peer, spec
+        self._peer = peer
+        self._spec = spec
 
     def application(self, content: NodeContent) -> web.Application:
         """Returns the peer API that serves `content` and feeds the core."""
-        shell, traffic = self.shell, self._peer.traffic
+        shell = self.shell
+        traffic = self._peer.traffic
         app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
         if self._spec.sync.adaptive:
             add_probe(app, self._may_probe, traffic)
@@ -134,7 +137,8 @@ def open_storage(
     write_limit: int | None = None,
 ) -> Iterator[NodeStorage]:
     """Opens the store of a directory that the caller has locked, and flushes it at the end."""
-    fragments, is_short = fragments_of(spec), not cache.holds_states
+    fragments = fragments_of(spec)
+    is_short = not cache.holds_states
     with (
         ThreadPoolExecutor(1, "disk") as disk,
         Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
@@ -157,8 +161,10 @@ async def open_node(
 
     The caller must start the node, and make it leave before the block ends.
     """
-    spec, status = signed.spec, peer.status
-    status.spec, status.sentence = spec, "Reading what is on disk."
+    spec = signed.spec
+    status = peer.status
+    status.spec = spec
+    status.sentence = "Reading what is on disk."
     restore = partial(
         restore_node,
         orders=peer.orders if spec.takes_orders else None,

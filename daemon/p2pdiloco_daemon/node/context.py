@@ -77,11 +77,14 @@ async def node_context(
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
-        if gate := open_gate(node_dir, identity, None, orders):
+        gate = open_gate(node_dir, identity, None, orders)
+        if gate:
             await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
         name = control.state.record.name
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
-        traffic, settle, served = status.traffic, SettleRequest(), ServedLog()
+        traffic = status.traffic
+        settle = SettleRequest()
+        served = ServedLog()
         completions = Completions(expects_worker=options.rollouts)
         page = build_app(
             lambda: control.shown(status.build()),
@@ -95,7 +98,7 @@ async def node_context(
         scripts = ScriptListener(status.summary, status.page_url) if options.attaches else None
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
-        status.network = network = await stack.enter_async_context(
+        network = await stack.enter_async_context(
             running_network(
                 partial(_host_options, options, node_dir, gate, traffic),
                 on_end=stop.set,
@@ -104,6 +107,7 @@ async def node_context(
                 is_traffic_limited=control.limits.traffic is not None,
             )
         )
+        status.network = network
         control.follow(network)
         network.new_key_advice = await asyncio.to_thread(new_key_advice, node_dir.directory)
         yield NodeContext(
@@ -128,13 +132,17 @@ async def node_context(
 
 async def find_spec(context: NodeContext) -> SignedSpec:
     """Reads the spec from the directory, or else asks peers until one has it."""
-    node_dir, exchange, status = context.node_dir, context.exchange, context.status
-    if saved := node_dir.spec():
+    node_dir = context.node_dir
+    exchange = context.exchange
+    status = context.status
+    saved = node_dir.spec()
+    if saved:
         return saved
-    told: set[str] = set()
+    warned_about: set[str] = set()
     while True:
         peers = dict.fromkeys(first_peers(node_dir))
-        if host := context.network.host:
+        host = context.network.host
+        if host:
             with suppress(*Expected):
                 members = await Discovery(host, node_dir.run_id).members()
                 peers |= dict.fromkeys(member.peer for member in members)
@@ -143,12 +151,13 @@ async def find_spec(context: NodeContext) -> SignedSpec:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
                 status.no_spec = str(error)
-                if peer not in told:
+                if peer not in warned_about:
                     logger.warning("no spec from %s: %s; trying again", short_id(peer), error)
-                    told.add(peer)
+                    warned_about.add(peer)
             else:
                 node_dir.keep_spec(signed)
-                status.no_spec, status.spec = None, signed.spec
+                status.no_spec = None
+                status.spec = signed.spec
                 return signed
         await asyncio.sleep(SPEC_RETRY_S)
 

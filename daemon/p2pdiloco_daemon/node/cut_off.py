@@ -35,28 +35,31 @@ async def pause_while_cut_off(
 ) -> None:
     """Checks once a second whether the node is cut off, and pauses or resumes its learner."""
     saved = await shell.storage.disk.run(_load_partners, shell.storage)
-    isolation = context.status.isolation = Isolation(saved)
+    isolation = Isolation(saved)
+    context.status.isolation = isolation
     context.control.on_resume = isolation.train_alone
     phase = isolation.phase
     while True:
         await asyncio.sleep(POLL_S)
         if context.network.isolation_reason():
             context.status.has_network = await asyncio.to_thread(_has_network)
-        _look(isolation, context, shell)
+        _update_isolation(isolation, context, shell)
         partners = sorted(isolation.partners)[:PARTNERS_SAVED]
         # A failing disk may have refused the last save, so it is repeated.
         if partners != saved or shell.storage.disk.error:
             shell.storage.save_json(_SAVED, {"peers": partners})
             saved = partners
-        before, phase = phase, isolation.phase
+        before = phase
+        phase = isolation.phase
         if phase is before:
             continue
         if phase is Phase.WAITING:
             learner.pause()
             report.paused = True
         elif before is Phase.WAITING and not context.settle.asked.is_set():
-            report.paused, report.stepped_at = False, None  # or it would seem stuck
-            if not shell.node.state.pauses_learner:  # then the core resumes it
+            report.paused = False
+            report.stepped_at = None  # Otherwise the learner would seem stuck.
+            if not shell.node.state.pauses_learner:  # If the core pauses it, the core resumes it.
                 learner.resume()
         shell.tell(context.status.summary(), is_essential=True)
         if phase is not Phase.TRAINING and shell.node.state.is_beside_first_peer:
@@ -85,7 +88,8 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
 
     It is a warning because `train` shows only the warnings of its node.
     """
-    partners, stops_in_s = node.ending.partners, isolation.stops_in_s
+    partners = node.ending.partners
+    stops_in_s = isolation.stops_in_s
     logger.warning(
         "%s cannot be reached, and may have continued without this machine. %s until one answers; "
         "`p2pdiloco join` there serves their model, and `p2pdiloco resume` here trains alone",
@@ -94,14 +98,15 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
     )
 
 
-def _look(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
+def _update_isolation(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
     """Tells `isolation` whether the swarm is in reach, and which members are present or have
     left."""
-    state, network = shell.node.state, context.network
+    state = shell.node.state
+    network = context.network
     members = state.membership
-    has_first_peer = not (network.problem or network.isolation_reason())
+    has_bootstrap_peer = not (network.problem or network.isolation_reason())
     has_relay = network.host and network.host.connected_relays()
-    is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_first_peer)
+    is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_bootstrap_peer)
     isolation.look(
         POLL_S,
         is_in_reach=not is_cut_off,

@@ -43,20 +43,21 @@ async def run_delivery(
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
         ):
-            goes_on = asyncio.Event()
-            await run_until(context.stop, _serve(context, goes_on, until))
-            if not (goes_on.is_set() or control.comes_back):
+            run_resumed = asyncio.Event()
+            await run_until(context.stop, _serve(context, run_resumed, until))
+            if not (run_resumed.is_set() or control.comes_back):
                 control.note_finished()
-    return (goes_on.is_set() or control.comes_back) and not signalled.is_set()
+    return (run_resumed.is_set() or control.comes_back) and not signalled.is_set()
 
 
-async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | None) -> None:
+async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float | None) -> None:
     """Runs the core until the delivery is over, and then stops the node."""
     signed = await find_spec(context)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        directory, writes = context.node_dir.directory, context.control.limits.write_bytes_per_day
+        directory = context.node_dir.directory
+        writes = context.control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
@@ -73,7 +74,7 @@ async def _serve(context: NodeContext, goes_on: asyncio.Event, until: float | No
             await first_of(deliver(node.shell), lease_ended(directory, until))
             if not node.shell.node.state.is_ending:
                 logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
-                goes_on.set()
+                run_resumed.set()
         finally:
             await node.shell.leave(GOODBYE_S)
             node.shell.save()

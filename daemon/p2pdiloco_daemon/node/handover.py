@@ -109,9 +109,9 @@ def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
         lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())
     for each in (lock_fd, page_fd):
         os.set_inheritable(each, False)
-    return InheritedFds(
-        os.fdopen(lock_fd, "a+b", buffering=0), socket.socket(fileno=page_fd)
-    ), state
+    lock = os.fdopen(lock_fd, "a+b", buffering=0)
+    page = socket.socket(fileno=page_fd)
+    return InheritedFds(lock, page), state
 
 
 def _pipe_with(inherited: InheritedFds, state: ControlState) -> int:

@@ -75,7 +75,8 @@ class Reporter:
     stopping: bool = False
 
     def __post_init__(self) -> None:
-        self.node, self.storage = self.shell.node, self.shell.storage
+        self.node = self.shell.node
+        self.storage = self.shell.storage
         self._rate = MergeRate()
         self._versions = MergeRate()
         """Measures merges per second, by counting versions in place of tokens."""
@@ -122,7 +123,8 @@ class Reporter:
         names = {short_id(peer): name for peer, name in self.storage.member_names.items()}
         names |= {short_id(member.peer): self._name_of(member) for member in members}
         self._names = names | {short_id(self.node.state.me): self.node.state.config.name}
-        registers, now = self.node.state.registers, self.now()
+        registers = self.node.state.registers
+        now = self.now()
         is_current = all(
             r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
         )
@@ -142,10 +144,13 @@ class Reporter:
 
         `started` is the monotonic time at which the node started.
         """
-        status, state, learner = self._with_core(status, started), self.node.state, self.learner
+        status = self._with_core(status, started)
+        state = self.node.state
+        learner = self.learner
         if self.owner_view:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
-            if served := self.owner_view.own.news.rollouts:
+            served = self.owner_view.own.news.rollouts
+            if served:
                 status = replace(status, rollouts=view.Rollouts(**served))
         status = self.workload.add_sections(status, self.now())
         if state.config.is_observer and learner is None:
@@ -167,10 +172,12 @@ class Reporter:
     def _with_core(self, status: view.Status, started: float) -> view.Status:
         """Returns `status` with the sections that every running core has, also without a
         learner."""
-        state, unit = self.node.state, status.run.unit
+        state = self.node.state
+        unit = status.run.unit
         is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
         first_merge_at = self.shell.first_merge_at
-        synchronizer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
+        peer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
+        synchronizer = view.Synchronizer(peer=peer, is_self=peer == state.me) if peer else None
         return replace(
             status,
             completion=run_status.completion(
@@ -188,9 +195,7 @@ class Reporter:
             first_merge_s=None if first_merge_at is None else first_merge_at - started,
             term=term,
             attempt=attempt,
-            synchronizer=view.Synchronizer(peer=synchronizer, is_self=synchronizer == state.me)
-            if synchronizer
-            else None,
+            synchronizer=synchronizer,
             disagreement=self.shell.strategy.disagreement(),
             rounds=[
                 view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
@@ -224,7 +229,8 @@ class Reporter:
 
     def add_facts(self, facts: Facts) -> Facts:
         """Returns `facts` with what the core, the workload and the learner have observed."""
-        state, learner = self.node.state, self.learner
+        state = self.node.state
+        learner = self.learner
         members = state.membership.members.values()
         others = [m for m in members if not m.left and not self._observes(m)]
         num_ready = len(state.membership.ready(state.now))
@@ -343,10 +349,14 @@ class Reporter:
 
         The id comes first, because a name can be copied.
         """
-        member, invite = self.node.state.membership.members.get(peer), self._invite_name_of(peer)
+        member = self.node.state.membership.members.get(peer)
+        invite = self._invite_name_of(peer)
         name = (member and self._own_name_of(member)) or short_id(peer)
-        names = [] if name == short_id(peer) else [repr(name)]
-        names += [f"invite {invite!r}"] if invite else []
+        names = []
+        if name != short_id(peer):
+            names.append(repr(name))
+        if invite:
+            names.append(f"invite {invite!r}")
         return f"{short_id(peer)} ({', '.join(names)})" if names else short_id(peer)
 
     def _learner(self, learner: LearnerReport) -> view.Learner:
@@ -354,13 +364,12 @@ class Reporter:
         is_detached = learner.state is view.LearnerState.DETACHED
         is_resting = state.cannot_help and learner.state is view.LearnerState.TRAINING
         is_still = state.is_ending or is_resting or is_detached or self._stands_still(learner)
-        tokens_per_s = (not is_still and state.tokens_per_s) or None
+        tokens_per_s = None if is_still else (state.tokens_per_s or None)
+        is_paused = learner.paused or state.is_ending or is_resting
         return view.snapshot(
             view.Learner,
             learner,
-            state=view.LearnerState.PAUSED
-            if learner.paused or state.is_ending or is_resting
-            else learner.state,
+            state=view.LearnerState.PAUSED if is_paused else learner.state,
             tokens_per_s=tokens_per_s,
             processed_tokens_per_s=self._processed(tokens_per_s),
             step_s=state.step_s or None,
@@ -378,7 +387,8 @@ class Reporter:
         That is the save period, plus the time since the last successful save if saves are failing.
         """
         disk = self.storage.disk
-        if disk.error and (failing_s := self._seconds_since(disk.saved_at)):
+        failing_s = self._seconds_since(disk.saved_at) if disk.error else None
+        if failing_s:
             return (self.save_period_s or 0.0) + failing_s
         return self.save_period_s
 
@@ -391,15 +401,18 @@ class Reporter:
             return None
         decays = state.config.decays and state.end_tokens
         decay = decay_at(state.learner.run_tokens, state.end_tokens) if decays else None
-        update_s, gain = state.least_steps * state.step_s, self._gain.newest
+        update_s = state.least_steps * state.step_s
+        gain = self._gain.newest
         plan = view.Plan.of(state.plan, update_s, scales=state.config.autoscales, decay=decay)
         if state.cannot_help:
             plan = replace(plan, offers="nothing, because its uplink is too slow")
         return replace(plan, speed_up=gain.speed_up if gain else None)
 
     def _pacing(self) -> view.Pacing:
-        state, pacer = self.node.state, self.node.state.pacer
-        served, fragments = pacer.served, [self._next_sync(r) for r in state.registers]
+        state = self.node.state
+        pacer = self.node.state.pacer
+        served = pacer.served
+        fragments = [self._next_sync(r) for r in state.registers]
         nearest = min(fragments, key=lambda f: f.closes - f.steps)
         quiet, syncing = (self._bound(pacer, in_flight) for in_flight in (False, True))
         return view.Pacing(
@@ -431,7 +444,8 @@ class Reporter:
     def _bound(pacer: Pacer, syncing: bool) -> view.Bound | None:
         """Returns the latency bound with or without a sync in flight, or None if nothing is
         served."""
-        if (served := pacer.served) is None:
+        served = pacer.served
+        if served is None:
             return None
         return view.Bound(
             bound_s=pacer.model.bound_s(served.load, syncing),
@@ -474,7 +488,7 @@ class Reporter:
                 max(0, r.newest_seen - r.version) for r in state.registers if r.chain
             ),
             step_s=state.step_s or None,
-            tokens_per_s=(trains and state.tokens_per_s) or None,
+            tokens_per_s=(state.tokens_per_s or None) if trains else None,
             last_heard_s=0.0,
             is_synchronizer=state.me in synchronizers,
             invite_name=self._invite_name_of(state.me),
@@ -494,12 +508,18 @@ class Reporter:
         return member.peer in self.node.state.config.genesis_donors
 
     def _member(self, member: Member, is_synchronizer: bool) -> view.Member:
-        state, heartbeat = self.node.state, member.heartbeat
+        state = self.node.state
+        heartbeat = member.heartbeat
         heard = self.now() - member.last_news
         behind = None
+        step_s = None
+        tokens_per_s = None
         if heartbeat:
             heads = zip(state.registers, heartbeat.heads, strict=True)
             behind = sum(max(0, r.newest_seen - head.version) for r, head in heads)
+            step_s = heartbeat.step_s or None
+            if not heartbeat.is_ending:
+                tokens_per_s = heartbeat.tokens_per_s or None
         return view.Member(
             peer=member.peer,
             name=self._own_name_of(member),
@@ -507,10 +527,8 @@ class Reporter:
             has_left=member.left,
             ready=bool(heartbeat and heartbeat.ready),
             versions_behind=behind,
-            step_s=heartbeat.step_s or None if heartbeat else None,
-            tokens_per_s=heartbeat.tokens_per_s or None
-            if heartbeat and not heartbeat.is_ending
-            else None,
+            step_s=step_s,
+            tokens_per_s=tokens_per_s,
             last_heard_s=heard if heard < float("inf") else None,
             is_synchronizer=is_synchronizer,
             invite_name=self._invite_name_of(member.peer),

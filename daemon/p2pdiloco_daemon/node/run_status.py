@@ -33,7 +33,9 @@ def completion(
     is_saved: bool = True,
 ) -> whole_run.Completion:
     """Returns how far the run is and how much time is left, or says why that is unknown."""
-    merged, end, speed = node.strategy.tokens_merged, node.state.end_tokens, rate.tokens_per_s(now)
+    merged = node.strategy.tokens_merged
+    end = node.state.end_tokens
+    speed = rate.tokens_per_s(now)
     is_finished = node.ending.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
     words = f"{merged:,} {unit}s merged"
@@ -41,10 +43,13 @@ def completion(
         words = f"{percent:g} %, {merged:,} of {end:,} {unit}s merged"
     left_s = None
     if node.condition is Condition.FETCHING:
-        percent, words = None, "not known until the model is here"
+        percent = None
+        words = "not known until the model is here"
     elif node.state.is_ending:
-        left_s, speed = (0.0 if is_finished else None), None
-        words += "" if percent == 100 else "; ended by the owner"
+        left_s = 0.0 if is_finished else None
+        speed = None
+        if percent != 100:
+            words += "; ended by the owner"
     elif node.state.awaits_start:
         words += "; the run has not started"
     elif not end:
@@ -105,8 +110,9 @@ def learning_rates(
     if _rates_in(newest) != _rates_in(amended):
         source += f", until version {newest.from_version}"
     muon = amended.muon_learning_rate or spec.inner.muon_learning_rate
+    inner = amended.inner_learning_rate or spec.inner.learning_rate
     return whole_run.LearningRates(
-        inner=None if is_script else amended.inner_learning_rate or spec.inner.learning_rate,
+        inner=None if is_script else inner,
         muon=muon if spec.inner.optimizer == "muon" and not is_script else None,
         outer=amended.outer_learning_rate or spec.outer.learning_rate,
         source=source,
@@ -117,11 +123,11 @@ def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
     """Returns the flagged members and the outcomes of audits, or None unless the run is robust."""
     if not state.config.is_robust:
         return None
-    named = sorted(state.faulty, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
+    flagged = sorted(state.faulty, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
     audits = {outcome: state.audits[outcome] for outcome in ("right", "false", "failed")}
     words = "{right} right, {false} false, {failed} not completed".format_map(audits)
     return whole_run.Defences(
-        named=[_named(peer, state.faulty[peer], peer == state.me, label) for peer in named],
+        named=[_flagged(peer, state.faulty[peer], peer == state.me, label) for peer in flagged],
         audits=audits,
         words=words if state.audits.total() else "none by this node",
     )
@@ -141,11 +147,11 @@ def estimate_gain(
     """
     state = node.state
     members = [(h.tokens_per_s, h.uplink_mb_s) for _, h in state.membership.ready(state.now)]
-    members += [(state.tokens_per_s, state.uplink_mb_s)] if state.ready else []
+    if state.ready:
+        members.append((state.tokens_per_s, state.uplink_mb_s))
     speeds = [speed for speed, _ in members if speed]
-    planned_s = state.times.inner_steps * (
-        state.plan.pace_s if state.plan else state.swarm_step_s()
-    )
+    pace_s = state.plan.pace_s if state.plan else state.swarm_step_s()
+    planned_s = state.times.inner_steps * pace_s
     period_s = 1 / merges_per_s if merges_per_s else planned_s
     if len(speeds) < 2 or not period_s or state.is_ending:
         return None
@@ -153,9 +159,8 @@ def estimate_gain(
     throughput = sum(speeds) * max(1.0, (len(state.ready_peers) + state.ready) / len(members))
     num_merges = None
     if state.end_tokens:
-        left_s = max(0, state.end_tokens - node.strategy.tokens_merged) / (
-            tokens_per_s or throughput
-        )
+        tokens_left = max(0, state.end_tokens - node.strategy.tokens_merged)
+        left_s = tokens_left / (tokens_per_s or throughput)
         num_merges = min(register.version for register in state.registers) + left_s / period_s
     # Members of a run with fixed rounds report what they send, and not what they could.
     uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and state.plan]
@@ -174,7 +179,7 @@ def estimate_gain(
     )
 
 
-def _named(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:
+def _flagged(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:
     who = "This node" if is_self else f"Member {label(peer)}"
     grounds = f"{why.num_accusers} members accuse it"
     if why.proof:

@@ -76,9 +76,11 @@ class Standby:
 
     async def _serve(self, importing: MainThreadImport) -> Next | None:
         """Serves the page until the next step is known. Returns None after a second signal."""
-        control, name = self.control, self.control.state.record.name
+        control = self.control
+        name = self.control.state.record.name
         builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
-        builder.page_url, builder.sentence = self.inherited.page_url, "Starting: loading torch."
+        builder.page_url = self.inherited.page_url
+        builder.sentence = "Starting: loading torch."
 
         def read() -> view.Status:
             status = builder.build()

@@ -117,7 +117,8 @@ class StatusBuilder:
     @classmethod
     def of_member(cls, node_dir: NodeDirectory, peer_id: str, name: str | None) -> Self:
         """Returns a builder with the spec and the ledger that the directory holds. This blocks."""
-        signed, ledger = node_dir.spec(), _saved_ledger(node_dir.directory / NODE_FILE)
+        signed = node_dir.spec()
+        ledger = _saved_ledger(node_dir.directory / NODE_FILE)
         return cls(node_dir, peer_id, name, spec=signed.spec if signed else None, ledger=ledger)
 
     def attach(self, core: CoreReport) -> None:
@@ -149,8 +150,11 @@ class StatusBuilder:
 
     def _base(self) -> view.Status:
         """Returns the sections that need no core."""
-        spec, network, facts = self.spec, self.network, self._facts()
-        diagnosis, access = diagnose(facts), None
+        spec = self.spec
+        network = self.network
+        facts = self._facts()
+        diagnosis = diagnose(facts)
+        access = None
         run = view.Run(id=self.node_dir.run_id, name="")
         if spec:
             run = replace(
@@ -190,7 +194,8 @@ class StatusBuilder:
 
     def _facts(self) -> Facts:
         """Collects the observations from which `diagnose` derives the node's state."""
-        network, provision = self.network, self.provision
+        network = self.network
+        provision = self.provision
         facts = Facts(
             directory=str(self.node_dir.directory.absolute()),
             starting=self.sentence,
@@ -258,7 +263,8 @@ def _paths(paths: Mapping[str, PeerPath]) -> list[view.Path]:
 
 
 def _traffic(traffic: Traffic) -> view.Traffic:
-    up, down = traffic.up, traffic.down
+    up = traffic.up
+    down = traffic.down
     return view.Traffic(
         sent_bytes=up.total(),
         received_bytes=down.total(),

@@ -119,7 +119,8 @@ async def wait_for_audience(
             return set(relays) <= set(multiaddrs.relays_in(audience.addresses))
         return audience.is_open or audience.is_local or not host.may_use_upnp
 
-    now, patience_s = asyncio.get_running_loop().time, RELAY_S if relays else MAPPING_S
+    now = asyncio.get_running_loop().time
+    patience_s = RELAY_S if relays else MAPPING_S
     deadline = now() + patience_s
     tell_at: float | None = now() + (QUIET_S if tunnel else 0.0)
     audience = await present_audience(host, direct_only)
@@ -142,8 +143,11 @@ def _neighbours(direct: Sequence[str], interface_names: dict[str, str]) -> str:
     networks = ", ".join(
         f"{h} on {interface_names[h]}" if h in interface_names else h for h in hosts
     )
-    groups = [f"machines on one of its networks ({networks})"] if hosts else []
-    groups += [f"those with IPv6, if the router lets them reach {ipv6[0]}"] if ipv6 else []
+    groups = []
+    if hosts:
+        groups.append(f"machines on one of its networks ({networks})")
+    if ipv6:
+        groups.append(f"those with IPv6, if the router lets them reach {ipv6[0]}")
     return f"only {', and '.join(groups)}" if groups else "nobody; a peer has tried"
 
 
@@ -155,6 +159,7 @@ def _is_open(address: str) -> bool:
 
 def _endpoints(addresses: Iterable[str]) -> list[str]:
     """Returns the distinct HOST:PORT of the addresses. A relayed address gives the relay's."""
+    # A multiaddr begins with /PROTOCOL/HOST/tcp/PORT. The padding covers a shorter one.
     parts = ([*address.split("/"), "", "", "", ""][2:5] for address in addresses)
     found = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, _, port in parts)
     return list(dict.fromkeys(found))

@@ -62,15 +62,19 @@ async def _measure_afresh(
     It returns when the cap has changed, or when twice as many peers can be probed at once. The
     caller then starts afresh, because the next regular probe may be hours away.
     """
-    meter, now = CapacityMeter(random.Random()), asyncio.get_running_loop().time
-    allowed, first_width = uplink.allowed, width()
+    meter = CapacityMeter(random.Random())
+    now = asyncio.get_running_loop().time
+    allowed = uplink.allowed
+    first_width = width()
     while uplink.allowed == allowed and width() < 2 * first_width:
         await asyncio.sleep(meter.rng.uniform(*POLL_S))
         if not meter.is_due(now(), uplink.delay_s(now()) > DELAY_S):
             continue
-        if not (peers := [p for p in members() if exchange.path_s(p) <= ROUND_TRIP_MAX_S]):
+        peers = [peer for peer in members() if exchange.path_s(peer) <= ROUND_TRIP_MAX_S]
+        if not peers:
             continue
-        probe, before = meter.begin(peers, await direct_peers(), now(), width()), meter.estimate
+        probe = meter.begin(peers, await direct_peers(), now(), width())
+        before = meter.estimate
         probe.round_trip_s = min(probe.round_trip_s, uplink.best_round_trip_s(probe.peer))
         with uplink.probing():
             await _run(probe, exchange)
@@ -97,7 +101,8 @@ async def _run(probe: Probe, exchange: Exchange) -> None:
             logger.debug("a probe of the uplink failed: %s", error)
 
     while (size := probe.next_bytes) is not None:
-        piece, took_s = size // len(probe.receivers), dict[str, float]()
+        piece = size // len(probe.receivers)
+        took_s = dict[str, float]()
         expected = exchange.throttle.written_bytes + len(probe.receivers) * cost_of_writing(piece)
         async with asyncio.TaskGroup() as uploads:
             for peer in probe.receivers:

@@ -40,7 +40,9 @@ class CheckedFetch:
     """
 
     def __init__(self, gather: Gather, digest: str, check: Check) -> None:
-        self._gather_from, self._digest, self._check = gather, digest, check
+        self._gather_from = gather
+        self._digest = digest
+        self._check = check
         self.reasons: dict[str, str] = {}
         """The last failure of each donor."""
         self.invalid_senders: list[str] = []
@@ -101,8 +103,9 @@ class CheckedFetch:
 
 def _differing_donors(suspect: Download, good: Download) -> list[str]:
     """Returns the donors whose chunks differ from the verified body."""
-    return [
-        donor
-        for chunk, donor in sorted(suspect.donors.items())
-        if donor != KEPT and suspect.data[(part := suspect.span(chunk))] != good.data[part]
-    ]
+    differing = []
+    for chunk, donor in sorted(suspect.donors.items()):
+        span = suspect.span(chunk)
+        if donor != KEPT and suspect.data[span] != good.data[span]:
+            differing.append(donor)
+    return differing

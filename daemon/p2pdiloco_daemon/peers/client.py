@@ -171,7 +171,9 @@ class Exchange:
         timeout_s = self._traffic.round_trips.timeout_s(peer, MESSAGE_TIMEOUT_S)
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=timeout_s)
         now = asyncio.get_running_loop().time
-        started, uplink, path_s = now(), self._traffic.uplink, self.path_s(peer)
+        started = now()
+        uplink = self._traffic.uplink
+        path_s = self.path_s(peer)
         try:
             await self._post(peer, "/v1/message", message, timeout)
         except Unreachable:
@@ -195,7 +197,8 @@ class Exchange:
         now = asyncio.get_running_loop().time
         timeout = aiohttp.ClientTimeout(total=UPLOAD_TIMEOUT_S)
         tail = secrets.token_bytes(min(num_bytes, RECEIPT_BYTES))
-        filler, started = io.BytesIO(tail.rjust(num_bytes)), now()
+        filler = io.BytesIO(tail.rjust(num_bytes))
+        started = now()
         self._traffic.up["probe"] += num_bytes
         headers = await self._post(peer, PROBE_PATH, filler, timeout)
         if headers.get(RECEIPT_HEADER) != tail.hex():
@@ -310,7 +313,8 @@ class Exchange:
 
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
         """Requests one chunk from a donor, and writes it to `chunk.place`."""
-        start, stop = chunk.start, chunk.start + len(chunk.place)
+        start = chunk.start
+        stop = chunk.start + len(chunk.place)
         asked = {"Range": f"bytes={start}-{stop - 1}"}
         timeout = self._timeout(donor, len(chunk.place), chunk.idle_timeout_s)
         try:

@@ -142,7 +142,7 @@ async def gather_chunks(
     """
     if not body.is_whole:
         slots = body.slots or slots or asyncio.Semaphore(ACTIVE_DONORS_MAX * WORKERS_PER_DONOR)
-        await _Download(donors, body, fetch_chunk, slots).run()
+        await _ChunkScheduler(donors, body, fetch_chunk, slots).run()
 
 
 @dataclass(slots=True)
@@ -154,7 +154,7 @@ class _UnderWay:
     donors: list[str] = field(default_factory=list)
 
 
-class _Download:
+class _ChunkScheduler:
     """Assigns the missing chunks of one download to its donors, until it is complete."""
 
     def __init__(

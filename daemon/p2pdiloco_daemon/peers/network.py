@@ -62,7 +62,9 @@ class Deaths:
                 f"{HEALTHY_S:.0f} s of its start, so this one has saved and left; "
                 "see what ends p2pd on this machine, then start again"
             )
-        return min(2.0 ** (self._in_a_row - 2), RESTART_DELAY_MAX_S) if self._in_a_row > 1 else 0.0
+        if self._in_a_row == 1:
+            return 0.0
+        return min(2.0 ** (self._in_a_row - 2), RESTART_DELAY_MAX_S)
 
 
 def reason_of(error: UserError | OSError) -> str:
@@ -264,10 +266,11 @@ class Network:
         Raises NetworkError if p2pd does not start or keeps exiting, and UserError for a problem
         that the user must fix first.
         """
-        deaths, loop = Deaths(), asyncio.get_running_loop()
+        deaths = Deaths()
+        loop = asyncio.get_running_loop()
         while not self._is_closing:
             started = loop.time()
-            reason = await self._live()
+            reason = await self._run_one_host()
             if self._must_give_way:
                 raise UserError(
                     f"{KEY_IN_USE}. The node there started first, so this one has stopped. "
@@ -306,7 +309,7 @@ class Network:
             logger.info("this node %s, so its network process is started anew", change)
             current.ended.set_result(None)
 
-    async def _live(self) -> str | None:
+    async def _run_one_host(self) -> str | None:
         """Runs one host from start to end, and returns why it ended."""
         try:
             options = replace(

@@ -54,13 +54,20 @@ class CatchUpHandlers:
         choose the cheapest starting point. `peer` may be this node itself.
         """
         try:
-            kept = await self._fallback(peer, fragment)
-            records, snapshots = kept or await self._records_of(peer, fragment, after_version)
+            fallback_page = await self._fallback(peer, fragment)
+            if fallback_page:
+                records, snapshots = fallback_page
+            else:
+                records, snapshots = await self._records_of(peer, fragment, after_version)
             begun = await self._storage.disk.run(self._storage.arrivals.begun, fragment)
             held = await self._storage.disk.run(self._storage.snapshots, fragment)
-            held = snapshots if kept else held
-            if records and (built := await self._built(fragment)):
-                snapshots, begun = (*snapshots, built), built  # preferred, if the records reach it
+            if fallback_page:
+                held = snapshots
+            built = await self._built(fragment) if records else None
+            if built:
+                # The core prefers a snapshot that is begun, if the records reach back to it.
+                snapshots = (*snapshots, built)
+                begun = built
         except Expected as error:
             self._shell.post(events.RecordsFailed(peer, fragment, reason_of(error)))
         else:
@@ -89,7 +96,8 @@ class CatchUpHandlers:
     async def _built(self, fragment: int) -> events.SnapshotInfo | None:
         """Returns version 0, if this node has built it from the hub's files and holds no state
         yet."""
-        node, path = self._shell.node.state, built_path(self._storage.store.directory, fragment)
+        node = self._shell.node.state
+        path = built_path(self._storage.store.directory, fragment)
         if node.registers[fragment].chain or not await self._storage.disk.run(path.exists):
             return None
         return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
@@ -104,10 +112,12 @@ class CatchUpHandlers:
 
     async def _records_of(self, peer: PeerId, fragment: int, after_version: int) -> _Page:
         """Returns the offer of `peer`. This node answers its own request from its storage."""
-        node, kept = self._shell.node.state, self._storage.kept
+        node = self._shell.node.state
+        kept = self._storage.kept
         if peer == node.me and kept and fragment in node.going_back:
             target = targets_of(node.rollback)[fragment]
-            if page := await self._storage.disk.run(kept.page, fragment, target):
+            page = await self._storage.disk.run(kept.page, fragment, target)
+            if page:
                 return page
         if peer == node.me:
             snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
@@ -116,7 +126,8 @@ class CatchUpHandlers:
 
     async def _load_snapshot(self, action: actions.CatchUp) -> None:
         """Makes the action's snapshot the current state. It is downloaded unless a copy is here."""
-        info, p = action.snapshot, action.fragment
+        info = action.snapshot
+        p = action.fragment
         if info is None:
             return
         state = await self._storage.read_state(p, info.version, info.state_digest)
@@ -140,11 +151,10 @@ class CatchUpHandlers:
         """
         replica = self._storage.replica
         size = replica.fragments[fragment].size
-        directory, first = (
-            self._storage.store.directory,
-            None if info.version else info.state_digest,
-        )
-        if built := await self._storage.disk.run(take_built, directory, fragment, size, first):
+        directory = self._storage.store.directory
+        genesis_digest = None if info.version else info.state_digest
+        built = await self._storage.disk.run(take_built, directory, fragment, size, genesis_digest)
+        if built:
             return built
         part = PartInfo(info.version, info.state_digest, replica.state_bytes(fragment))
         num_zeros = 4 * size if replica.stores_momentum and info.version == 0 else 0
@@ -202,7 +212,9 @@ class CatchUpHandlers:
 
         Raises DivergedError if the result is not the state that the record names.
         """
-        p, version, digest = record.fragment, record.version, record.payload_digest
+        p = record.fragment
+        version = record.version
+        digest = record.payload_digest
         if record.payload_bytes > self._storage.replica.payload_bytes_max(p):
             raise PeerError(f"a merge payload of {record.payload_bytes} bytes is too large")
         donors = action.donors
@@ -227,8 +239,8 @@ class CatchUpHandlers:
                 f"{short_id(record.synchronizer)}"
             )
         self._shell.merged()
-        compares = self._shell.node.state.config.by_invite
-        cosine = await self._storage.cosine_with_own(record, payload) if compares else None
+        compares_with_own = self._shell.node.state.config.by_invite
+        cosine = await self._storage.cosine_with_own(record, payload) if compares_with_own else None
         self._shell.post(events.StateReached(p, version, state.digest, record, cosine))
 
 
@@ -263,7 +275,8 @@ def _accuse(shell: Shell, invalid_senders: Sequence[str]) -> None:
 
 def unpack_page(page: RecordsPage) -> _Page:
     """Parses a donor's records and snapshots. Raises PeerError if malformed or too many."""
-    if (num_snapshots := len(page.snapshots)) > SNAPSHOTS_MAX:
+    num_snapshots = len(page.snapshots)
+    if num_snapshots > SNAPSHOTS_MAX:
         raise PeerError(f"{num_snapshots} snapshots are too many; at most {SNAPSHOTS_MAX} are kept")
     snapshots = tuple(events.SnapshotInfo(*snapshot) for snapshot in page.snapshots)
     return tuple(unpack_record(record) for record in page.records), snapshots

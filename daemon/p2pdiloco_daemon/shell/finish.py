@@ -80,7 +80,9 @@ async def deliver(shell: NodeShell) -> None:
     heads_before = state.heads
     while True:
         await asyncio.sleep(ASK_S)
-        if not state.is_ending or (shell.finished.is_set() and not await _is_undelivered(shell)):
+        if not state.is_ending:
+            break
+        if shell.finished.is_set() and not await _is_undelivered(shell):
             break
     if state.is_ending:
         await final_model_saved(shell)
@@ -90,7 +92,9 @@ async def deliver(shell: NodeShell) -> None:
             replaced = f"the run's model has replaced this node's own, so export again: {command}"
             shell.tell(replaced, is_essential=True)
         else:
-            has = "has the final model now" if _first_peer_has_it(shell) else "keeps no model"
+            has = (
+                "has the final model now" if _bootstrap_peer_has_model(shell) else "keeps no model"
+            )
             shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
     await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
 
@@ -100,11 +104,11 @@ async def final_model_saved(shell: NodeShell) -> None:
 
     Failed writes are retried without limit, because no later merge will repair the log.
     """
-    storage, num_tries = shell.storage, 0
+    storage = shell.storage
+    num_tries = 0
     while await shell.finished.wait():
-        held = [
-            state for p in storage.replica.fragments if (state := storage.replica.state(p.index))
-        ]
+        states = (storage.replica.state(fragment.index) for fragment in storage.replica.fragments)
+        held = [state for state in states if state]
         unsaved = await storage.disk.run(storage.unsaved, held)
         if not unsaved:
             await _drop_old_model(shell)
@@ -119,7 +123,8 @@ async def final_model_saved(shell: NodeShell) -> None:
         num_tries += 1
         for state in unsaved:
             chain = shell.node.state.registers[state.fragment].chain
-            if chain and shell.finished.is_set() and storage.replica.state(state.fragment) is state:
+            is_still_current = storage.replica.state(state.fragment) is state
+            if chain and shell.finished.is_set() and is_still_current:
                 storage.load(state, tuple(chain.records), following=(), before=None)
 
 
@@ -134,8 +139,10 @@ async def _drop_old_model(shell: NodeShell) -> None:
 async def _is_undelivered(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer lacks the final model, and may still want it."""
     state = shell.node.state
-    if state.orders is None or not state.config.genesis_donors or _first_peer_has_it(shell):
-        return False  # a run without orders has no observer
+    if state.orders is None or not state.config.genesis_donors:
+        return False  # In a run without orders, the bootstrap peer does not follow the merges.
+    if _bootstrap_peer_has_model(shell):
+        return False
     try:
         async with asyncio.timeout(ASK_S):
             await shell.exchange.get(state.config.genesis_donors[0], "/v1/message", 0)
@@ -144,12 +151,13 @@ async def _is_undelivered(shell: NodeShell) -> bool:
     return True
 
 
-def _first_peer_has_it(shell: NodeShell) -> bool:
+def _bootstrap_peer_has_model(shell: NodeShell) -> bool:
+    """Returns whether the bootstrap peer's last heartbeat shows it ending with our model."""
     state = shell.node.state
-    first_peer = state.membership.members.get(state.config.genesis_donors[0])
-    heartbeat = first_peer.heartbeat if first_peer else None
-    has_it = heartbeat is not None and heartbeat.is_drained and heartbeat.heads == state.heads
-    return has_it and state.is_agreed  # The core notes the agreement only at its next beat.
+    bootstrap_peer = state.membership.members.get(state.config.genesis_donors[0])
+    heartbeat = bootstrap_peer.heartbeat if bootstrap_peer else None
+    has_model = heartbeat is not None and heartbeat.is_drained and heartbeat.heads == state.heads
+    return has_model and state.is_agreed  # The core notes the agreement only at its next beat.
 
 
 def _owner_lacks_it(directory: Path, is_final: bool) -> str:
@@ -168,7 +176,8 @@ def _owner_lacks_it(directory: Path, is_final: bool) -> str:
 
 def _mark_undelivered(directory: Path, is_undelivered: bool) -> None:
     """Creates or removes the file that tells a later `join` to serve the model to the owner."""
-    with logging_store_errors(), disk_access(path := directory / UNDELIVERED_FILE):
+    path = directory / UNDELIVERED_FILE
+    with logging_store_errors(), disk_access(path):
         if is_undelivered:
             path.touch()
         else:

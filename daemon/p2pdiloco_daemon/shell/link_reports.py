@@ -38,9 +38,12 @@ async def report_uplink_capacity(
     This task runs in adaptive runs. An observer does not pace its uploads by the result, because a
     probe may show only the limit of one joining peer.
     """
-    state, now = shell.node.state, asyncio.get_running_loop().time
+    state = shell.node.state
+    now = asyncio.get_running_loop().time
     uplink = Uplink() if state.config.is_observer else traffic.uplink
-    measured_mb_s, share_mb_s, spared = 0.0, inf, set[str]()
+    measured_mb_s = 0.0
+    share_mb_s = inf
+    behind_limiting_relay: set[str] = set()
 
     def members() -> list[str]:
         """Lists the recently heard members, except those that are too slow to probe."""
@@ -55,7 +58,7 @@ async def report_uplink_capacity(
         limiting relay either, which it would only fill.
         """
         allowed = filter(network.may_send_bulk, members())
-        return [peer for peer in allowed if peer not in spared or not measured_mb_s]
+        return [peer for peer in allowed if peer not in behind_limiting_relay or not measured_mb_s]
 
     def announce(mb_s: float) -> None:
         """Takes a measurement, and gives the core the lower of it and the relay's share."""
@@ -74,7 +77,8 @@ async def report_uplink_capacity(
         tasks.create_task(probing, name="probes")
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
-            if not (host := network.host):
+            host = network.host
+            if not host:
                 continue
             host.uplink = 1e6 * measured_mb_s
             routes = await network.routes() if host.relay_loads or host.tunnel else {}
@@ -86,7 +90,9 @@ async def report_uplink_capacity(
             at_free_relays = free_relay_share(host.uplink, routes, free_relays)
             share = min(filter(None, (at_own_relays, at_free_relays)), default=None)
             share_mb_s = share.rate / 1e6 if share else inf
-            spared = {peer for peer in routes if share and share.relay in routes[peer]}
+            behind_limiting_relay = {
+                peer for peer in routes if share and share.relay in routes[peer]
+            }
             uplink.keep_within(1e6 * share_mb_s)
             announce(measured_mb_s)
             _tell_of_limit(traffic, share, state.me)
@@ -128,7 +134,8 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
 
     This task runs in runs that are not adaptive, which send no probes.
     """
-    state, sent_before = shell.node.state, traffic.up.total()
+    state = shell.node.state
+    sent_before = traffic.up.total()
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
         sent = traffic.up.total()

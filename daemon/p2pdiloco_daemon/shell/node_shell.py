@@ -71,7 +71,7 @@ class NodeShell:
         self.learner: LearnerCommands | None = None
         self.credential_of: Callable[[str], Credential | None] = lambda _: None
         """Returns the checked credential of a peer that was admitted."""
-        self.held_out_loss: HeldOutLoss = self._score_in_learner
+        self.held_out_loss: HeldOutLoss = self._evaluate_in_learner
         """Evaluates a model, by default in the learner. A node without a learner sets its own."""
         self.check_interval_s: Callable[[], float] = lambda: 0.0
         """Returns `events.ModelScored.interval_s`. Only the bootstrap peer sets its own."""
@@ -121,8 +121,10 @@ class NodeShell:
 
         One cause is a suspend, during which the monotonic clock stops.
         """
-        state, unix_s = self.node.state, self.wall_clock()
-        if state.config.by_invite and abs(unix_s - now - state.clock_offset_s) > CLOCK_JUMP_S:
+        state = self.node.state
+        unix_s = self.wall_clock()
+        jump_s = abs(unix_s - now - state.clock_offset_s)
+        if state.config.by_invite and jump_s > CLOCK_JUMP_S:
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
 
@@ -228,7 +230,7 @@ class NodeShell:
         elif not self.node.state.settling:
             self.learner.resume()
 
-    async def _score_in_learner(self, anchors: Sequence[Vector]) -> Measured | None:
+    async def _evaluate_in_learner(self, anchors: Sequence[Vector]) -> Measured | None:
         if self.learner is None:
             raise P2PDilocoError("the learner is not running")
         return await self.learner.score(anchors)

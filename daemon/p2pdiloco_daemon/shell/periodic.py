@@ -95,21 +95,24 @@ async def discover(
         shell.post(events.PeersFound(tuple(remembered)))
     problems = DiscoveryWarnings()
     pause_s, longest_s = DISCOVERY_S
-    state, now = shell.node.state, asyncio.get_running_loop().time
+    state = shell.node.state
+    now = asyncio.get_running_loop().time
     while True:
         members: tuple[PeerId, ...] = ()
         credentials: tuple[Credential, ...] = ()
         try:
             await discovery.announce(roles)
-            records = [
-                m for m in await discovery.members() if {LEARNER_ROLE, OBSERVER_ROLE} & set(m.roles)
-            ]
+            listed = await discovery.members()
+            records = [each for each in listed if {LEARNER_ROLE, OBSERVER_ROLE} & set(each.roles)]
             if state.config.by_invite:
                 credentials = tuple(filter(None, map(credential_in, records)))
             found = {PeerId(m.peer): m.addresses for m in records if m.peer != host.peer_id}
             members = tuple(found)
-            remembered = dict(islice((found | remembered | found).items(), PEERS_REMEMBERED))
-            storage.save_peers(remembered)  # known or not: a full disk may have refused it
+            # The members just found come first, and their new addresses replace the old ones.
+            newest_first = found | remembered | found
+            remembered = dict(islice(newest_first.items(), PEERS_REMEMBERED))
+            # Save even if nothing has changed, because a full disk may have refused the last save.
+            storage.save_peers(remembered)
             problems.succeeded(await discovery.clock_offset())
         except Expected as error:
             problems.failed(error, host)

@@ -100,7 +100,9 @@ class ServedLog:
             where = ".".join(str(part) for part in first["loc"]) or "report"
             raise UserError(f"{where}: {first['msg']}") from error
         now = asyncio.get_running_loop().time()
-        self._target_s, self._load, self._heard_at = report.target_s, report.load, now
+        self._target_s = report.target_s
+        self._load = report.load
+        self._heard_at = now
         self._reported = True
         self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
 
@@ -122,7 +124,8 @@ class ServedLog:
         if self._reported:
             self._rate = len(answers) / self._passed_s
             self.busy = sum(answer.latency_s for answer in answers) / self._passed_s
-            self._reported, self._passed_s = False, 0.0
+            self._reported = False
+            self._passed_s = 0.0
         return Served(self._target_s, self._load, self._rate, answers)
 
 
@@ -143,7 +146,8 @@ class SyncSpans:
         seen = moved, computed
         if computing or (self._before is not None and seen != self._before):
             self.add(self._looked_at, now)
-        self._before, self._looked_at = seen, now
+        self._before = seen
+        self._looked_at = now
 
     def add(self, start: float, end: float) -> None:
         self._spans.append((start, end))
@@ -163,7 +167,8 @@ class Processors:
     def share_of_others(self) -> float:
         """Returns the share since the last call, or 0 if the system does not report it."""
         try:
-            before, self._before = self._before, self._read()
+            before = self._before
+            self._before = self._read()
         except OSError as error:  # The process may be out of file descriptors.
             logger.debug("the use of the processors is not known: %s", error)
             return 0.0
@@ -217,26 +222,31 @@ async def measure_machine(
     The serving pressure is the mean number of active requests, capped at 1. It adds up those of a
     local server (`ServedLog.busy`) and those of the rollout worker.
     """
-    loop, spans, processors = asyncio.get_running_loop(), SyncSpans(), Processors()
+    loop = asyncio.get_running_loop()
+    spans = SyncSpans()
+    processors = Processors()
     told_at = loop.time()
     while True:
-        saving, in_work = False, 0
+        saving = False
+        active_requests = 0
         for _ in range(LOOKS):
             await asyncio.sleep(POLL_S)
             saving |= learner.saving or storage.disk.is_waiting
-            in_work += rollouts.running + rollouts.waiting if rollouts else 0
-            moved = _bodies(traffic)
+            active_requests += rollouts.running + rollouts.waiting if rollouts else 0
+            moved = _payload_bytes(traffic)
             spans.look(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
         now = loop.time()
         own = _own_answers(rollouts, spans, told_at, now, token_target_s) if rollouts else None
-        if answers := served.since_last(now, now - told_at, spans) or own:
+        answers = served.since_last(now, now - told_at, spans) or own
+        if answers:
             answers = replace(answers, syncing=spans.overlap(told_at, now))
-        owner = await asyncio.to_thread(processors.share_of_others)  # it looks at all processes
+        # This walks all processes of the machine, which is too slow for the event loop.
+        other_programs = await asyncio.to_thread(processors.share_of_others)
         pressure = Pressure(
-            link=_link(traffic, now),
-            serving=min(1.0, served.busy + in_work / LOOKS),  # 1 for more than one at once
+            link=_uplink_utilization(traffic, now),
+            serving=min(1.0, served.busy + active_requests / LOOKS),
             checkpoint=1.0 if saving else 0.0,
-            owner=owner,
+            owner=other_programs,
         )
         shell.post(events.MachineMeasured(pressure, answers))
         told_at = now
@@ -255,13 +265,13 @@ def _own_answers(
     return own and replace(own, active=rollouts.running + rollouts.waiting)
 
 
-def _bodies(traffic: Traffic) -> int:
+def _payload_bytes(traffic: Traffic) -> int:
     """Returns the total bytes sent and received, without the kinds of traffic that never stop."""
     both = (traffic.up, traffic.down)
     return sum(each.total() - sum(each[kind] for kind in _NOT_BODIES) for each in both)
 
 
-def _link(traffic: Traffic, now: float) -> float:
+def _uplink_utilization(traffic: Traffic, now: float) -> float:
     """Returns the uplink's utilization, from our throughput or from the delay of messages."""
     uplink = traffic.uplink
     used = uplink.sent_per_s(now) / uplink.carried if uplink.carried else 0.0

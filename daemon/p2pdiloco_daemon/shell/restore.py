@@ -62,7 +62,8 @@ def restore_node(
 
     This blocks. `name` must have passed `checked_name`.
     """
-    spec, signer = signed.spec, _Signer(identity)
+    spec = signed.spec
+    signer = _Signer(identity)
     storage.me = PeerId(identity.peer_id)
     config = config_from_spec(spec, signed.run_id, storage.me)
     chains = storage.resume(

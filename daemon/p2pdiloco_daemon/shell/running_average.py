@@ -37,7 +37,8 @@ class RunningAverage:
     """The average of recent merged models, in a run that `is_averaged`."""
 
     def __init__(self, node: Node, storage: NodeStorage) -> None:
-        self._node, self._storage = node, storage
+        self._node = node
+        self._storage = storage
         self._files = AverageFiles(storage.store.directory, storage.store.scratch)
         self._labels: dict[int, Label] = {}
         self._tokens_before_end = 0
@@ -49,12 +50,14 @@ class RunningAverage:
         """Samples each fragment whenever a sample is due, until it is cancelled."""
         fragments = [fragment.index for fragment in self._storage.replica.fragments]
         for p in fragments:
-            if label := await self._storage.disk.run(self._files.label, p):
+            label = await self._storage.disk.run(self._files.label, p)
+            if label:
                 self._labels[p] = label
         while True:
             await self._pause(POLL_S)
             for p in fragments:
-                await self._pause(await self._sample_if_due(p) / DUTY_CYCLE)
+                took_s = await self._sample_if_due(p)
+                await self._pause(took_s / DUTY_CYCLE)
 
     async def _pause(self, seconds: float) -> None:
         """Waits, and keeps checking whether the run has got an end.
@@ -76,14 +79,16 @@ class RunningAverage:
         Returns None if there is no average, or if the core does not know one of the states yet.
         """
         self._drop_if_decaying()
-        placed = [(state, position) for state in states if (position := self._position(state))]
+        positions = [self._position(state) for state in states]
+        placed = [(state, at) for state, at in zip(states, positions, strict=True) if at]
         if not self._labels or len(placed) < len(states):
             return None
-        return [await self._with(state, position) for state, position in placed]
+        return [await self._average_with(state, position) for state, position in placed]
 
     def _drop_if_decaying(self) -> None:
         """Drops the average if the run now has an end that leaves time for a decay."""
-        end, labels = self._node.state.end_tokens, self._labels
+        end = self._node.state.end_tokens
+        labels = self._labels
         if not end:
             self._tokens_before_end = self._node.strategy.tokens_merged
             return
@@ -100,18 +105,25 @@ class RunningAverage:
 
     async def _sample_if_due(self, fragment: int) -> float:
         """Takes a sample if one is due, and returns the seconds that it took."""
-        storage, now = self._storage, asyncio.get_running_loop().time
-        state, before = storage.replica.state(fragment), self._labels.get(fragment)
-        if self._node.state.end_tokens or storage.disk.is_busy or not (state and state.version):
+        storage = self._storage
+        now = asyncio.get_running_loop().time
+        state = storage.replica.state(fragment)
+        before = self._labels.get(fragment)
+        if self._node.state.end_tokens or storage.disk.is_busy:
+            return 0.0
+        if not (state and state.version):
             return 0.0
         position = self._position(state)
         if position is None or (before and not before.average.is_due(position)):
             return 0.0
-        started, tokens = now(), self._node.strategy.tokens_merged
-        averaged = await self._with(state, position)
+        started = now()
+        tokens = self._node.strategy.tokens_merged
+        averaged = await self._average_with(state, position)
         digest = await storage.compute(digest_of, averaged.values)
-        label = self._labels[fragment] = Label(averaged.average, tokens)
-        if writing := storage.disk.save("average", self._keep, fragment, label, averaged, digest):
+        label = Label(averaged.average, tokens)
+        self._labels[fragment] = label
+        writing = storage.disk.save("average", self._keep, fragment, label, averaged, digest)
+        if writing:
             await asyncio.wrap_future(writing)
         return now() - started
 
@@ -122,13 +134,14 @@ class RunningAverage:
         self._storage.log.keep_average(fragment, averaged.values.nbytes, write)
 
     def _write(self, fragment: int, label: Label, digest: str) -> None:
-        if averaged := self._unwritten.pop(fragment, None):  # else it was dropped meanwhile
+        averaged = self._unwritten.pop(fragment, None)
+        if averaged:  # Otherwise the average was dropped while this write waited.
             self._files.write(fragment, label, averaged.values, digest)
 
     def _read(self, fragment: int) -> Averaged | None:
         return self._unwritten.get(fragment) or self._files.read(fragment)
 
-    async def _with(self, state: FragmentState, position: Position) -> Averaged:
+    async def _average_with(self, state: FragmentState, position: Position) -> Averaged:
         """Returns the fragment's stored average with `state` added. Nothing is written."""
         storage = self._storage
         before = await storage.disk.run(self._read, state.fragment)

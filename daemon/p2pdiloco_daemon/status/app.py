@@ -259,7 +259,8 @@ async def _add_security_headers(_request: web.Request, response: web.StreamRespo
 
 def _add_static_files(router: web.UrlDispatcher) -> None:
     for file in resources.files(__package__).joinpath("static").iterdir():
-        if content_type := _CONTENT_TYPES.get(PurePath(file.name).suffix):
+        content_type = _CONTENT_TYPES.get(PurePath(file.name).suffix)
+        if content_type:
             path = "/" if file.name == _PAGE else f"/{file.name}"
             router.add_get(path, _static_handler(file.read_bytes(), content_type))
 
@@ -302,7 +303,8 @@ async def _post_action(act: Act, action: str, request: web.Request) -> Control:
 def _fields(body: bytes) -> Mapping[str, object]:
     """Parses a request body as a JSON object, which may be empty. Raises UserError."""
     with suppress(ValueError, RecursionError):
-        if isinstance(fields := json.loads(body.strip() or b"{}"), dict):
+        fields = json.loads(body.strip() or b"{}")
+        if isinstance(fields, dict):
             return fields
     raise UserError('the body must be a JSON object, such as {"until": "2h"}, or empty')
 

@@ -36,7 +36,7 @@ class _Use:
 
     last_at: float
     """When the connection was opened, or when its last request began or ended."""
-    is_in_work: bool = False
+    awaits_answer: bool = False
     """Whether the connection waits for an answer of the API."""
 
 
@@ -52,14 +52,15 @@ class Connections:
         now = asyncio.get_running_loop().time
         use = self._open.setdefault(request.protocol, _Use(now()))
         generates = request.method == "POST" and request.path.startswith(API_PREFIX)
-        is_refused = generates and sum(u.is_in_work for u in self._open.values()) >= REQUESTS_MAX
+        num_in_progress = sum(each.awaits_answer for each in self._open.values())
+        is_refused = generates and num_in_progress >= REQUESTS_MAX
         use.last_at = now()
-        use.is_in_work = generates and not is_refused
+        use.awaits_answer = generates and not is_refused
         try:
             response = _too_many() if is_refused else await handler(request)
         finally:
             use.last_at = now()
-            use.is_in_work = False
+            use.awaits_answer = False
         if self._is_full() and not response.prepared:
             response.force_close()  # A header announces this, so the client sends nothing more.
         return response
@@ -94,7 +95,7 @@ class Connections:
         """Waits until a connection ends, or closes the one that has been idle for longest."""
         now = asyncio.get_running_loop().time
         while self._is_full():
-            idle = {each: use.last_at for each, use in self._open.items() if not use.is_in_work}
+            idle = {each: use.last_at for each, use in self._open.items() if not use.awaits_answer}
             oldest = min(idle, key=idle.__getitem__)
             if now() - idle[oldest] >= IDLE_S:
                 oldest.force_close()

@@ -29,8 +29,10 @@ class Counters:
         A counter whose total has vanished keeps its value, unless the metric has too many.
         """
         for name in dict.fromkeys([*totals, *self._last]):
-            now, last = totals.get(name, {}), self._last.get(name, {})
-            counted = self._counted[name] = dict(self._counted.get(name, {}))
+            now = totals.get(name, {})
+            last = self._last.get(name, {})
+            counted = dict(self._counted.get(name, {}))
+            self._counted[name] = counted
             for labels, total in now.items():
                 counted[labels] = counted.get(labels, 0) + max(0, total - last.get(labels, 0))
             vanished = [labels for labels in counted if labels not in now]

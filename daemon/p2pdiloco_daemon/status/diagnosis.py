@@ -73,19 +73,19 @@ def diagnose(facts: Facts) -> Diagnosis:
         shown = [each for each in found if each is foremost or each.cause.is_problem]
     if foremost.cause is Cause.STARTING and len(shown) > 1:
         shown.remove(foremost)
-    if facts.num_dependents and foremost.cause in _SERVING and foremost in shown:
-        shown[shown.index(foremost)] = replace(foremost, advice=_on_dependents(facts))
+    if facts.num_dependents and foremost.cause in _MAY_RELAY and foremost in shown:
+        shown[shown.index(foremost)] = replace(foremost, advice=_advice_on_dependents(facts))
     return Diagnosis(foremost.cause.state, shown)
 
 
 _ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
 """The problems that still matter to a node that has stopped working."""
-_SERVING = (Cause.STARTING, Cause.AWAITING_START, Cause.FOLLOWING, Cause.TRAINING)
+_MAY_RELAY = (Cause.STARTING, Cause.AWAITING_START, Cause.FOLLOWING, Cause.TRAINING)
 """The causes under which a peer may be relaying for others, and which have no advice of their
 own."""
 
 
-def _on_dependents(facts: Facts) -> str:
+def _advice_on_dependents(facts: Facts) -> str:
     depend = "depends" if facts.num_dependents == 1 else "depend"
     return (
         f"{plural(facts.num_dependents, 'member')} {depend} on this peer to reach the others. "

@@ -114,20 +114,28 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
         if name not in section or document.get(figure.unless):
             continue
-        if section[name] is not None or _is_awaited(figure, document):
+        if section[name] is not None or _is_shown_without_value(figure, document):
             row = _row(figure, name, document | section, unit_of(document))
-            if kind := document.get("run", {}).get("scored_on"):
-                row["label"] = row["label"].replace("Held-out", kind.capitalize())
-                row["note"] = row["note"].replace("held-out", kind)
-            if per := document.get("run", {}).get("loss_per"):
-                row["note"] = row["note"].replace("nats per token", f"nats per {per}")
-            if accuracy := document.get("run", {}).get("accuracy_name"):
-                row["label"] = row["label"].replace("accuracy", accuracy)
+            _use_words_of_task(row, document.get("run", {}))
             cards.setdefault(figure.card, []).append(row)
     return cards
 
 
-def _is_awaited(figure: Figure, document: JsonObject) -> bool:
+def _use_words_of_task(row: JsonObject, run: JsonObject) -> None:
+    """Replaces the default words for the data, the loss and the accuracy by those of the run."""
+    evaluated_on = run.get("scored_on")
+    if evaluated_on:
+        row["label"] = row["label"].replace("Held-out", evaluated_on.capitalize())
+        row["note"] = row["note"].replace("held-out", evaluated_on)
+    loss_per = run.get("loss_per")
+    if loss_per:
+        row["note"] = row["note"].replace("nats per token", f"nats per {loss_per}")
+    accuracy_name = run.get("accuracy_name")
+    if accuracy_name:
+        row["label"] = row["label"].replace("accuracy", accuracy_name)
+
+
+def _is_shown_without_value(figure: Figure, document: JsonObject) -> bool:
     """Returns whether a figure keeps its place on its card while it has no value."""
     if figure.optional == "for scripts":
         is_script_run = document.get("run", {}).get("is_script")
@@ -141,11 +149,16 @@ def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject
     note = _UnitFormatter().fill(in_unit(figure.note, unit), values)
     bound = figure.warn_above
     warn_above = values[bound] if isinstance(bound, str) else bound
+    tone = ""
+    if level > figure.bad_above:
+        tone = "bad"
+    elif level > warn_above:
+        tone = "warn"
     return {
         "label": in_unit(figure.label, unit),
         "text": _UnitFormatter().fill(f"{{{name}:{figure.unit}}}", values),
         "note": note or in_unit(figure.fallback, unit),
-        "tone": "bad" if level > figure.bad_above else "warn" if level > warn_above else "",
+        "tone": tone,
     }
 
 

@@ -65,7 +65,10 @@ class Cause(Enum):
 
     def __new__(cls, value: str, label: str, tone: Tone, state: NodeState | None) -> Self:
         cause = object.__new__(cls)
-        cause._value_, cause.label, cause.tone, cause.state = value, label, tone, state
+        cause._value_ = value
+        cause.label = label
+        cause.tone = tone
+        cause.state = state
         return cause
 
     @property
@@ -88,7 +91,8 @@ class Finding:
 
     @classmethod
     def of(cls, cause: Cause, headline: str, detail: str = "", advice: str = "") -> Self:
-        label, tone = cause.label, cause.tone
+        label = cause.label
+        tone = cause.tone
         return cls(
             cause=cause, label=label, tone=tone, headline=headline, detail=detail, advice=advice
         )

@@ -29,7 +29,8 @@ class MergeRate:
         The history is discarded if `total` is None, as it is while the node catches up, or if it
         has fallen, as after a rollback.
         """
-        before, self._total = self._total, total
+        before = self._total
+        self._total = total
         if total is None or before is None or total < before:
             self._jumps.clear()
         elif total > before:
@@ -45,5 +46,6 @@ class MergeRate:
         """Returns the recent rate, or None if there are too few jumps or merging has stalled."""
         if len(self._jumps) < JUMPS_NEEDED or self.is_stalled(now):
             return None
-        (start, first), (end, last) = self._jumps[0], self._jumps[-1]
+        (start, first) = self._jumps[0]
+        (end, last) = self._jumps[-1]
         return (last - first) / (end - start) if end > start else None

@@ -105,7 +105,8 @@ def _labelled(status: Status) -> Iterator[tuple[Metric, Any]]:
     found = {finding.cause for finding in status.findings}
     causes = {cause.value: cause in found for cause in Cause}
     yield Metric("cause", "1 for what the node finds about itself, else 0.", ["cause"]), causes
-    if fit := status.learner.fit:
+    fit = status.learner.fit
+    if fit:
         yield Metric("precision_info", "Precision; always 1.", ["precision"]), {fit.precision: 1}
     in_sync = {f.index: f.state is FragmentSync.IN_SYNC for f in status.fragments}
     yield Metric("fragment_in_sync", "1 if the local copy is the newest.", ["fragment"]), in_sync
@@ -113,8 +114,8 @@ def _labelled(status: Status) -> Iterator[tuple[Metric, Any]]:
         counts = {kind: getattr(n, f"{way}_bytes") for kind, n in status.traffic.by_kind.items()}
         yield Metric(f"{way}_by_kind_bytes_total", f"Bytes {way}, by purpose.", ["kind"]), counts
     if status.defences:
-        named = {each.peer: 1 for each in status.defences.named}
-        yield Metric("member_named", "1 for a member flagged as faulty.", ["peer"]), named
+        flagged = {each.peer: 1 for each in status.defences.named}
+        yield Metric("member_named", "1 for a member flagged as faulty.", ["peer"]), flagged
     if status.overview:
         merged = {each.peer: each.tokens_merged for each in status.overview.accounts}
         yield Metric("member_tokens_merged", "Tokens merged from a member.", ["peer"]), merged
@@ -148,7 +149,8 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
 
 def _control(status: Status) -> Iterator[tuple[Metric, Any]]:
     """Yields the metrics of the pause and the limits, which the bootstrap peer does not have."""
-    if (control := status.control) is None:
+    control = status.control
+    if control is None:
         return
     pause = control.pause
     yield Metric("paused", "1 while the node is paused."), pause is not None

@@ -25,19 +25,24 @@ class OwnTraining:
     """Turns a node's losses into a curve over the run's merged tokens."""
 
     def __init__(self) -> None:
-        self.news, self.curve = NodeNews(), Curve()
+        self.news = NodeNews()
+        self.curve = Curve()
         self.loss: float | None = None
         """The mean training loss between the last two merges."""
         self._tokens: int | None = None
-        self._sum, self._count = 0.0, 0
+        self._sum = 0.0
+        self._count = 0
 
     def take(self, news: NodeNews, tokens_merged: int) -> None:
         """Takes the node's news, and adds a point to the curve if more tokens were merged."""
         self.news = news
         if news.loss is None or not math.isfinite(news.loss):
             return
-        self._sum, self._count = self._sum + news.loss, self._count + 1
+        self._sum += news.loss
+        self._count += 1
         if tokens_merged != self._tokens:
             self.loss = self._sum / self._count
             self.curve.add(tokens_merged, self.loss)
-            self._tokens, self._sum, self._count = tokens_merged, 0.0, 0
+            self._tokens = tokens_merged
+            self._sum = 0.0
+            self._count = 0

@@ -84,10 +84,12 @@ class Plan:
         `step_s` is the time of one update on this node, and `scales` says whether the run scales
         its batch and learning rates.
         """
-        slow = "its last finished step, because it is slower than the swarm"
-        offers = slow if step_s > plan.slow_step_s else "its work at the end of the current step"
         if plan.stride > 1:
             offers = f"its work in one of {plan.stride} rounds, because its uplink is slow"
+        elif step_s > plan.slow_step_s:
+            offers = "its last finished step, because it is slower than the swarm"
+        else:
+            offers = "its work at the end of the current step"
         gossips = isinstance(plan, MixPlan)
         return cls(
             batch_factor=plan.batch_factor if scales else None,

@@ -102,12 +102,16 @@ async def show_progress(
 
     On the bootstrap peer of `train`, `own_loss` returns the loss of the node beside it.
     """
-    now, problems = asyncio.get_running_loop().time, ProblemLog()
-    logged, logged_at, logged_activity = "", now(), None
+    now = asyncio.get_running_loop().time
+    problems = ProblemLog()
+    logged = ""
+    logged_at = now()
+    logged_activity = None
     with live_line() as show, problems.listening():
         while True:
             await asyncio.sleep(POLL_S)
-            problems.look(status := read_status())
+            status = read_status()
+            problems.look(status)
             line = line_of(status, own_loss())
             is_drawn = show(bar_of(status, own_loss()) if _has_figures(status) else line)
             activity = [each.cause for each in status.findings], _is_at_work(status)
@@ -117,20 +121,26 @@ async def show_progress(
                     write_to_log_file(line)
                 else:
                     logger.info("%s", line, extra=ESSENTIAL)
-                logged, logged_at, logged_activity = line, now(), activity
+                logged = line
+                logged_at = now()
+                logged_activity = activity
 
 
 async def send_losses(read_status: Callable[[], Status]) -> None:
     """Sends a supervisor this node's problems, and the `NodeNews` for its progress line and
     page."""
-    sent, problems = "", ProblemLog()
+    sent = ""
+    problems = ProblemLog()
     try:
         with problems.listening():
             while True:
                 await asyncio.sleep(POLL_S)
-                problems.look(status := read_status())
-                if sent != (sent := json.dumps(_news_of(status))):
-                    send_event("loss", sent)
+                status = read_status()
+                problems.look(status)
+                news = json.dumps(_news_of(status))
+                if news != sent:
+                    sent = news
+                    send_event("loss", news)
     finally:  # A paused node sends nothing, so the last news must not stay.
         send_event("loss", json.dumps(NodeNews()))
 
@@ -168,13 +178,15 @@ def bar_of(status: Status, own_loss: str = "") -> LiveBar:
 def losses_of(status: Status) -> Iterator[str]:
     """Yields the newest figures that say how good the model is."""
     if status.overview:
-        if curve := status.overview.evaluation.curve:
-            tokens, loss = curve[-1]
+        evaluation = status.overview.evaluation
+        if evaluation.curve:
+            tokens, loss = evaluation.curve[-1]
             yield f"{status.run.scored_on} loss {loss:.3f}{'' if tokens else ' at the start'}"
-        if (accuracy := status.overview.evaluation.accuracy) is not None:
-            yield f"{status.run.accuracy_name} {accuracy:.0%}"
-        if curve := status.overview.evaluation.reward_curve:
-            yield f"held-out reward {curve[-1][1]:.3f}{'' if curve[-1][0] else ' at the start'}"
+        if evaluation.accuracy is not None:
+            yield f"{status.run.accuracy_name} {evaluation.accuracy:.0%}"
+        if evaluation.reward_curve:
+            tokens, reward = evaluation.reward_curve[-1]
+            yield f"held-out reward {reward:.3f}{'' if tokens else ' at the start'}"
     elif status.learning:
         if status.learning.reward is not None:
             yield f"reward {status.learning.reward:.3f}"
@@ -193,13 +205,15 @@ def _is_at_work(status: Status) -> bool:
 
 def _progress(status: Status) -> Iterator[str]:
     """Yields how far the run is and, if it has an end, how much time is left."""
-    if (done := status.completion) is None:
+    done = status.completion
+    if done is None:
         return
     if done.percent is None or not done.end_tokens:
         yield f"{plural(done.tokens_merged, status.run.unit)} merged"
         return
     yield f"{done.percent:g} %"
-    left_s, speed = done.left_s, _speed(status)
+    left_s = done.left_s
+    speed = _speed(status)
     if left_s is None and speed and status.merges_total < JUMPS_NEEDED * len(status.fragments):
         # There are too few merges for a rate, so the members' speeds stand in.
         left_s = (done.end_tokens - done.tokens_merged) / speed

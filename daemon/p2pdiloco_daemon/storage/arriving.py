@@ -51,7 +51,8 @@ class PartialDownloads:
         if known and known.part == part:
             return known.body
         body = await self._empty(part.num_bytes, num_zeros)
-        body.slots, body.donor_slots = self._slots, self._donor_slots
+        body.slots = self._slots
+        body.donor_slots = self._donor_slots
         if body.num_chunks > 1:  # A single chunk cannot be resumed.
             # A reference cycle would keep the state until the garbage collector runs.
             body.on_chunk = partial(self._keep_chunk, fragment, part, weakref.proxy(body))
@@ -100,9 +101,10 @@ class PartialDownloads:
         """Queues a chunk for saving. If the disk is busy, the chunk is not saved."""
         span = body.span(chunk)
         data = memoryview(body.data)[span]
-        if not self._disk.is_busy:  # a chunk may be fetched again
-            keep = self._save_chunk
-            self._disk.save(_name(fragment), keep, fragment, part.version, span.start, data)
+        if not self._disk.is_busy:  # An unsaved chunk can be fetched again.
+            self._disk.save(
+                _name(fragment), self._save_chunk, fragment, part.version, span.start, data
+            )
         else:
             self._worker.submit(release, data)
 

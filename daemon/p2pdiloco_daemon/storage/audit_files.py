@@ -40,7 +40,8 @@ class AuditFiles:
     def __init__(self, folder: Path, in_memory: bool = False) -> None:
         self._in_memory = in_memory
         self._held: dict[str, Buffer] = {}
-        self._recent, self._proofs = folder / "recent", folder / "proofs"
+        self._recent = folder / "recent"
+        self._proofs = folder / "proofs"
         self._batches: list[_Batch] = []
         self._verified: set[Path] = set()
 
@@ -88,7 +89,8 @@ class AuditFiles:
         """
         if digest in self._held:
             return self._held[digest]
-        if (recent := self._recent / digest).is_file():
+        recent = self._recent / digest
+        if recent.is_file():
             return recent
         for path in self._proofs.glob(f"*/{digest}"):
             if path in self._verified or _read(path) is not None:

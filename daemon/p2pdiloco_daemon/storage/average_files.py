@@ -51,7 +51,8 @@ class AverageFiles:
     """Reads and writes averages. A damaged file counts as missing, with a warning."""
 
     def __init__(self, directory: Path, scratch: Scratch) -> None:
-        self._directory, self._scratch = directory, scratch
+        self._directory = directory
+        self._scratch = scratch
 
     def label(self, fragment: int) -> Label | None:
         """Returns the label of the saved average without reading its values, or None."""

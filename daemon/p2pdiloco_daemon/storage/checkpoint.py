@@ -23,9 +23,12 @@ def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Ch
     """Returns the current model, or None while a state is missing or is ahead of its chain."""
     checkpoint = []
     for register in registers:
-        state, chain = replica.state(register.index), register.chain
-        digest = chain and (chain.head.state_digest if chain.head else chain.digest)
-        if not (state and chain and state.digest == digest):
+        state = replica.state(register.index)
+        chain = register.chain
+        if not (state and chain):
+            return None
+        digest = chain.head.state_digest if chain.head else chain.digest
+        if state.digest != digest:
             return None
         checkpoint.append(FragmentCheckpoint(state, tuple(chain.records)))
     return checkpoint

@@ -57,7 +57,8 @@ class NodeContent:
         it."""
         if not self._knows(fragment):
             return None
-        register, kept = self._node.state.registers[fragment], None
+        register = self._node.state.registers[fragment]
+        kept = None
         round_id = RoundId(fragment, version, term, attempt)
         if register.round and register.round.upstream == peer:
             kept = self._storage.rounds.aggregated(round_id)

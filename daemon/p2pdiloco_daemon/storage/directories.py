@@ -47,7 +47,8 @@ def data_directory() -> Path:
     That version ignored XDG_DATA_HOME, and its keys and checkpoints must still be found.
     """
     base = "~/Library/Application Support" if sys.platform == "darwin" else "~/.local/share"
-    if os.path.lexists(released := os.path.expanduser(f"{base}/p2pdiloco")):
+    released = os.path.expanduser(f"{base}/p2pdiloco")
+    if os.path.lexists(released):
         return Path(released)
     with suppress(RuntimeError):
         # A relative XDG_DATA_HOME is invalid, but older versions of platformdirs take it.
@@ -64,7 +65,8 @@ def node_directory(run_id: str) -> Path:
 
 def node_directories(run_id: str) -> Iterator[Path]:
     """Yields the directories for a run's first node, its second, and so on without end."""
-    yield (first := node_directory(run_id))
+    first = node_directory(run_id)
+    yield first
     yield from (first.with_name(f"{first.name}-{number}") for number in count(2))
 
 
@@ -130,7 +132,8 @@ def remember_first_peer(directory: Path) -> None:
     """Notes a bootstrap peer's directory, so that commands find it. Earlier ones stay known."""
     try:
         data_directory().mkdir(parents=True, exist_ok=True)
-        if (before := last_first_peer()) and before not in _earlier_first_peers():
+        before = last_first_peer()
+        if before and before not in _earlier_first_peers():
             with (data_directory() / _FIRST_PEERS_FILE).open("ab") as file:
                 file.write(bytes(before) + b"\0")
         (data_directory() / _LAST_FIRST_PEER_FILE).write_bytes(bytes(directory.resolve()))
@@ -152,15 +155,18 @@ def known_directories() -> dict[Path, float]:
 
     A node that was started with --dir is not among them.
     """
-    data, noted = data_directory(), {}
+    data = data_directory()
+    noted = {}
     with suppress(UserError):
-        if os.path.exists((node := last_node()) / JOIN_FILE):
+        node = last_node()
+        if os.path.exists(node / JOIN_FILE):
             noted[node] = _modified_at(data / _LAST_NODE_FILE)
-    if first_peer := last_first_peer():
-        noted[first_peer] = _modified_at(data / _LAST_FIRST_PEER_FILE)
+    last_bootstrap_peer = last_first_peer()
+    if last_bootstrap_peer:
+        noted[last_bootstrap_peer] = _modified_at(data / _LAST_FIRST_PEER_FILE)
     nodes = [path for path in data.glob("nodes/*") if os.path.exists(path / JOIN_FILE)]
-    first_peers = (*data.glob("bootstrap/*"), *_earlier_first_peers())
-    others = [*nodes, *(path for path in first_peers if os.path.exists(path / SPEC_FILE))]
+    bootstrap_peers = (*data.glob("bootstrap/*"), *_earlier_first_peers())
+    others = [*nodes, *(path for path in bootstrap_peers if os.path.exists(path / SPEC_FILE))]
     return {
         path: max(noted.get(path, 0.0), _started_at(path))
         for path in (*noted, *(path.resolve() for path in others))

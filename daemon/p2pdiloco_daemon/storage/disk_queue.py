@@ -38,7 +38,8 @@ class DiskQueue:
     def __init__(
         self, disk: ThreadPoolExecutor, keeps_budget: bool, write_limit: int | None, clock: Clock
     ) -> None:
-        self.keeps_budget, self.write_limit = keeps_budget, write_limit
+        self.keeps_budget = keeps_budget
+        self.write_limit = write_limit
         self.bucket = partial(TokenBucket, clock=clock, limit=write_limit)
         """Makes the token bucket for a share of this node's budget."""
         self.deferred_writes: dict[str, Callable[[], None]] = {}
@@ -107,7 +108,8 @@ class DiskQueue:
     def try_spend(self, what: str, is_forced: bool = False) -> bool:
         """Returns whether an item may be written now, and if so charges its budget."""
         bucket, num_bytes = self._budgets[what]
-        if is_allowed := is_forced or bucket.allows(num_bytes):
+        is_allowed = is_forced or bucket.allows(num_bytes)
+        if is_allowed:
             bucket.spend(num_bytes)
         return is_allowed
 
@@ -144,7 +146,8 @@ class DiskQueue:
 
     async def write_now(self, what: str) -> None:
         """Carries out an item's deferred write, if it has one, regardless of the budget."""
-        if write := self.cancel(what):
+        write = self.cancel(what)
+        if write:
             await self.run(write)
 
     async def written(self, merge: Future[None]) -> None:

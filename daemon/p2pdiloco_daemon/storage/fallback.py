@@ -23,7 +23,9 @@ class Fallback:
     """The model to which this node can revert. There is at most one."""
 
     def __init__(self, store: Store, log: LineageLog, num_fragments: int) -> None:
-        self._store, self._log, self._num_fragments = store, log, num_fragments
+        self._store = store
+        self._log = log
+        self._num_fragments = num_fragments
         self._kept: Store | None = None
         self._records: dict[int, tuple[Record, ...]] = {}
         self._unwritten: dict[int, FragmentCheckpoint] = {}
@@ -35,7 +37,8 @@ class Fallback:
         If that raises StoreError or StateDamagedError, there is no fallback afterwards.
         """
         self.drop()
-        unfinished, folder = (self._store.directory / f for f in (UNFINISHED_FALLBACK, FALLBACK))
+        unfinished = self._store.directory / UNFINISHED_FALLBACK
+        folder = self._store.directory / FALLBACK
         try:
             with self._open(unfinished) as kept:
                 unwritten = [held for held in model if not self._pin(held, kept)]
@@ -64,7 +67,9 @@ class Fallback:
         return kept.leads_to(p, held.state.version)
 
     def _write(self, held: FragmentCheckpoint, kept: Store) -> None:
-        state, packed, before = held.state, _packed(held), kept.num_bytes_written
+        state = held.state
+        packed = _packed(held)
+        before = kept.num_bytes_written
         verify_digest(state)
         kept.save_snapshot(state, packed.get(state.version), missed=packed)
         self._log.charge(state.fragment, kept.num_bytes_written - before)
@@ -84,20 +89,24 @@ class Fallback:
         If a fragment was reverted but that could not be written, its log is first restored from the
         fallback.
         """
-        self._kept, self._records, self._unwritten = None, {}, {}
+        self._kept = None
+        self._records = {}
+        self._unwritten = {}
         self._store.end_fallback(restored=self._log.rolled_back)
 
     def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
         """Returns the fallback's records and snapshots as a donor would offer them, or None."""
         if self._kept is None or fragment not in self._records:
             return None
-        if held := self._unwritten.get(fragment):
+        held = self._unwritten.get(fragment)
+        if held:
             return held.records, (SnapshotInfo(held.state.version, held.state.digest),)
         return self._records[fragment], tuple(self._kept.snapshots(fragment))
 
     def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """Returns a state of the fallback, or None. Raises StateDamagedError."""
-        if (held := self._unwritten.get(fragment)) and held.state.digest == digest:
+        held = self._unwritten.get(fragment)
+        if held and held.state.digest == digest:
             verify_digest(held.state)
             return held.state
         return self._kept.read_state(fragment, version, digest) if self._kept else None

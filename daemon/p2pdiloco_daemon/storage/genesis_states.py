@@ -52,7 +52,8 @@ def write_genesis(
     directory: Path, fragment: int, anchor: Vector, stores_momentum: bool = True
 ) -> str:
     """Writes version 0 of a fragment, and returns the state's digest."""
-    state, path = genesis(fragment, anchor, stores_momentum), genesis_path(directory, fragment)
+    state = genesis(fragment, anchor, stores_momentum)
+    path = genesis_path(directory, fragment)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, b"", state_parts(state))
     return state.digest

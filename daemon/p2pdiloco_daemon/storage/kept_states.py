@@ -67,15 +67,16 @@ class KeptState(BaseModel, frozen=True):
 
 def best_of(states: Sequence[KeptState]) -> KeptState | None:
     """Returns the state with the lowest held-out loss, or None if none was evaluated."""
-    scored = [state for state in states if state.loss is not None]
-    return min(scored, key=lambda state: state.loss or 0.0, default=None)
+    evaluated = [state for state in states if state.loss is not None]
+    return min(evaluated, key=lambda state: state.loss or 0.0, default=None)
 
 
 class KeptStates:
     """Reads and writes the kept states in one folder."""
 
     def __init__(self, folder: Path, scratch: Scratch) -> None:
-        self.folder, self._scratch = folder, scratch
+        self.folder = folder
+        self._scratch = scratch
 
     def listed(self) -> list[KeptState]:
         """Returns the descriptions of the complete states, oldest first."""
@@ -147,7 +148,8 @@ class KeptStates:
         The receiver checks the digest.
         """
         with logging_store_errors():
-            if kept := self._holder(fragment, digest):
+            kept = self._holder(fragment, digest)
+            if kept:
                 entry = self._entry(kept, fragment)
                 return FilePart(entry.path, entry.body_offset, entry.body_bytes)
         return None

@@ -37,7 +37,8 @@ class Leases:
 
     def versions(self, fragment: int, newest: int) -> tuple[int, ...]:
         """Expires old leases and returns the leased versions, most recently read first."""
-        now, read_at = asyncio.get_running_loop().time(), self._read_at[fragment]
+        now = asyncio.get_running_loop().time()
+        read_at = self._read_at[fragment]
         for version in list(read_at):
             if now > read_at[version] + LEASE_S or version < newest - LEASE_MERGES_MAX:
                 del read_at[version]

@@ -79,10 +79,19 @@ class DeferredLog:
 
     def begin_period(self, version: int) -> None:
         """Starts a snapshot period at `version`, and forgets what precedes the previous period."""
-        oldest, self.shared_version = self.shared_version, version
-        first = self.pinned[:1]
-        self.merges = {v: m for v, m in self.merges.items() if v > oldest or v in self.pinned}
-        self.snapshots = {v: s for v, s in self.snapshots.items() if v >= oldest or v in first}
+        oldest = self.shared_version
+        self.shared_version = version
+        pinned_snapshot = self.pinned[:1]
+        self.merges = {
+            kept: merge
+            for kept, merge in self.merges.items()
+            if kept > oldest or kept in self.pinned
+        }
+        self.snapshots = {
+            kept: snapshot
+            for kept, snapshot in self.snapshots.items()
+            if kept >= oldest or kept in pinned_snapshot
+        }
 
 
 class LineageLog:
@@ -130,9 +139,11 @@ class LineageLog:
 
         The arguments are those of `NodeStorage.load`.
         """
-        p, records = state.fragment, {record.version: record for record in vouching}
+        p = state.fragment
+        records = {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else Weight()
-        if before and (switch := self._switches.get(p)):
+        switch = self._switches.get(p)
+        if before and switch:
             before = max(before, switch.before)
         if before is None or weight > before:
             self._restart(state, records, following)
@@ -159,8 +170,10 @@ class LineageLog:
         While a peer holds a lease, merges are written whatever the budget, because a lease reaches
         back further than the merges in memory.
         """
-        p, deferred = state.fragment, self._deferred[state.fragment]
-        if switch := self._switches.get(p):
+        p = state.fragment
+        deferred = self._deferred[state.fragment]
+        switch = self._switches.get(p)
+        if switch:
             switch.records[record.version] = record
             if record.weight > switch.before:
                 self._restart(state, switch.records, ())
@@ -174,9 +187,10 @@ class LineageLog:
         deferred.merges[record.version] = record, payload
         deferred.fall_behind(state, record.pack(), record.version - 1)
         self._miss(record)
-        for version in sorted(deferred.merges) if is_leased else ():
-            self._save_merge(*deferred.merges[version])
-            del deferred.merges[version]
+        if is_leased:
+            for version in sorted(deferred.merges):
+                self._save_merge(*deferred.merges[version])
+                del deferred.merges[version]
 
     def _allows(self, fragment: int, num_bytes: int) -> bool:
         return not self._keeps_budget or self._deferred[fragment].bucket.allows(num_bytes)
@@ -210,14 +224,26 @@ class LineageLog:
     ) -> None:
         """Restarts a fragment's log at `state`, and drops what does not belong to its lineage."""
         earlier = {version: record.pack() for version, record in records.items()}
-        made = earlier.pop(state.version, None)
+        own_record = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
-        missed, held = self._missed[state.fragment], self._deferred[state.fragment]
+        missed = self._missed[state.fragment]
+        held = self._deferred[state.fragment]
         known = earlier | wanted
-        held.merges = {v: m for v, m in held.merges.items() if known.get(v) == m[0].pack()}
-        held.snapshots = {v: s for v, s in held.snapshots.items() if earlier.get(v, b"") == s[1]}
-        held.newest, held.shared_version = None, 0
-        self._store.restart_log(state, made, earlier, wanted, missed, keeps_past=self._depth > 0)
+        held.merges = {
+            version: (record, payload)
+            for version, (record, payload) in held.merges.items()
+            if known.get(version) == record.pack()
+        }
+        held.snapshots = {
+            version: (snapshot, packed)
+            for version, (snapshot, packed) in held.snapshots.items()
+            if earlier.get(version, b"") == packed
+        }
+        held.newest = None
+        held.shared_version = 0
+        self._store.restart_log(
+            state, own_record, earlier, wanted, missed, keeps_past=self._depth > 0
+        )
         missed.clear()
         self._switches.pop(state.fragment, None)
         self._rolled_back.discard(state.fragment)
@@ -230,11 +256,15 @@ class LineageLog:
         For `leased`, see `Store.save_snapshot`. `period` is the `snapshot_period` of a sparse
         merge, and None for a dense one.
         """
-        p, version, deferred = state.fragment, state.version, self._deferred[state.fragment]
+        p = state.fragment
+        version = state.version
+        deferred = self._deferred[state.fragment]
         if p in self._switches:
             return
-        every, num_kept = period or SNAPSHOT_PERIOD, PERIODS_PER_STATE * (period or 0)
-        if is_shared := version % max(every, self._depth) == 0:
+        every = period or SNAPSHOT_PERIOD
+        num_kept = PERIODS_PER_STATE * (period or 0)
+        is_shared = version % max(every, self._depth) == 0  # All donors keep this version.
+        if is_shared:
             deferred.begin_period(version)
         if not self._store.wants_snapshot(p, version, period):
             return
@@ -276,7 +306,8 @@ class LineageLog:
     def _save_snapshot(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int
     ) -> None:
-        missed, deferred = self._missed[state.fragment], self._deferred[state.fragment]
+        missed = self._missed[state.fragment]
+        deferred = self._deferred[state.fragment]
         depth = self._depth if record else 0
         self._store.save_snapshot(state, record, leased, missed, num_kept, depth, deferred.pinned)
         missed.clear()
@@ -294,7 +325,8 @@ class LineageLog:
 
     def _save_average(self, fragment: int) -> None:
         deferred = self._deferred[fragment]
-        if average := deferred.average:
+        average = deferred.average
+        if average:
             deferred.average = None
             num_bytes, write = average
             write()
@@ -303,7 +335,8 @@ class LineageLog:
     def flush(self, fragment: int, leased: Sequence[int]) -> None:
         """Writes the fragment's deferred state and average, outside the budget."""
         if fragment not in self._switches:
-            if newest := self._deferred[fragment].newest:
+            newest = self._deferred[fragment].newest
+            if newest:
                 self._save_newest(*newest, leased)
             self._save_average(fragment)
 
@@ -318,7 +351,8 @@ class LineageLog:
 
     def has_gap(self, state: FragmentState) -> bool:
         """Returns whether the log lacks a way to this state, as it does after a failed write."""
-        p, held = state.fragment, self._deferred[state.fragment]
+        p = state.fragment
+        held = self._deferred[state.fragment]
         return not (p in self._switches or held.newest or self._store.leads_to(p, state.version))
 
     def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
@@ -332,7 +366,10 @@ class LineageLog:
         A damaged one is dropped with a warning.
         """
         snapshots = self._deferred[fragment].snapshots
-        if version not in snapshots or (state := snapshots[version][0]).digest != digest:
+        if version not in snapshots:
+            return None
+        state, _ = snapshots[version]
+        if state.digest != digest:
             return None
         try:
             verify_digest(state)

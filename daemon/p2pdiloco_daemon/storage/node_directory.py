@@ -118,7 +118,8 @@ def open_directory(
     Raises UserError if the directory belongs to another run, or if a new node's invite has expired.
     """
     if invite is None:
-        if (before := joined_run(directory)) is None:
+        before = joined_run(directory)
+        if before is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
         return before
     parsed = read_invite(invite)

@@ -153,7 +153,8 @@ class NodeStorage:
         It replaces the fragment's earlier contribution. A sparse one includes the error buffer, and
         by default has the spec's density.
         """
-        p, base = round_id.fragment, round_id.version - 1
+        p = round_id.fragment
+        base = round_id.version - 1
         if self.replica.wire_of(p, density) == "sparse" or self.replica.mixes_codecs:
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
@@ -167,8 +168,10 @@ class NodeStorage:
         self, round_id: RoundId, local: Vector, tokens: int, density: float | None
     ) -> bytes:
         """Encodes the outer gradient with the error buffer, and notes the result as an offer."""
-        p, base = round_id.fragment, round_id.version - 1
-        buffer, encode = self._errors[p], self.replica.encode_with_error
+        p = round_id.fragment
+        base = round_id.version - 1
+        buffer = self._errors[p]
+        encode = self.replica.encode_with_error
         gradient = await self.compute(
             encode, p, base, local, buffer.error, density, buffer.lookahead
         )
@@ -182,7 +185,8 @@ class NodeStorage:
 
         `prepare` assumes that the offset was added.
         """
-        error, share = self._errors[fragment].error, self._errors[fragment].lookahead
+        error = self._errors[fragment].error
+        share = self._errors[fragment].lookahead
         return Lookahead(error, share) if error and share else None
 
     def contribution(self, round_id: RoundId) -> Prepared | None:
@@ -209,7 +213,8 @@ class NodeStorage:
 
         In a run that is not robust, it keeps nothing and returns "".
         """
-        if digest := await self.rounds.digest(own.payload):
+        digest = await self.rounds.digest(own.payload)
+        if digest:
             self._keep_for_audits(own.round, {digest: own.payload})
             published = self._published[own.round.fragment]
             published.append(Payload(own.round.version, digest, own.payload))
@@ -228,7 +233,8 @@ class NodeStorage:
     async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
         """Returns the cosine between a valid merge and our contribution, or None if the merge does
         not contain that."""
-        own, p = self._contributions.get(record.fragment), record.fragment
+        own = self._contributions.get(record.fragment)
+        p = record.fragment
         if not (own and own.round.version == record.version and record.tokens_of(self.me)):
             return None
         return await self.compute(self.replica.cosine, p, own.payload, payload, SystemRandom())
@@ -272,11 +278,12 @@ class NodeStorage:
         self.replica.put(state)
         # The state may already contain an offer of ours.
         self._errors[state.fragment] = ErrorBuffer()
-        save, log, name = self.disk.save, self.log, _log_name(state.fragment)
+        name = _log_name(state.fragment)
         if rolls_back:
-            self._newest_write = save(name, log.roll_back, state, vouching, following)
+            writing = self.disk.save(name, self.log.roll_back, state, vouching, following)
         else:
-            self._newest_write = save(name, log.begin, state, vouching, following, before)
+            writing = self.disk.save(name, self.log.begin, state, vouching, following, before)
+        self._newest_write = writing
         self.arrivals.drop(state.fragment)
 
     def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:
@@ -286,18 +293,19 @@ class NodeStorage:
         self.replica.put(state)
         wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
         if wire == "sparse" or self.replica.mixes_codecs:
-            tokens, share = (
-                record.tokens_of(self.me),
-                self.replica.lookahead_after(record.contributors),
-            )
+            tokens = record.tokens_of(self.me)
+            share = self.replica.lookahead_after(record.contributors)
             self._errors[p] = self._errors[p].after(_round_of(record), tokens, payload, share)
         else:
             self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)
-        extend, snapshot, packed = self.log.extend, self.log.snapshot, record.pack()
-        leased, name = self._leases.versions(p, record.version), _log_name(p)
-        self._newest_write = self.disk.save(name, extend, state, record, payload, bool(leased))
-        self.disk.save(_snapshots_name(p), snapshot, state, packed, leased, self._period(record))
+        packed = record.pack()
+        leased = self._leases.versions(p, record.version)
+        self._newest_write = self.disk.save(
+            _log_name(p), self.log.extend, state, record, payload, bool(leased)
+        )
+        period = self._period(record)
+        self.disk.save(_snapshots_name(p), self.log.snapshot, state, packed, leased, period)
         self.arrivals.reached(p, record.version)
 
     def _period(self, record: Record) -> int | None:
@@ -328,7 +336,8 @@ class NodeStorage:
         """Makes a gossiping node's own result the current state. It has no record and no merge."""
         p = state.fragment
         self.replica.put(state)
-        leased, name = self._leases.versions(p, state.version), _snapshots_name(p)
+        leased = self._leases.versions(p, state.version)
+        name = _snapshots_name(p)
         self._newest_write = self.disk.save(name, self.log.snapshot_own, state, leased)
 
     async def written(self) -> None:
@@ -341,10 +350,10 @@ class NodeStorage:
         self.disk.save_deferred(ignores_budget=True)
         self.disk.save("fallback", self.fallback.flush)
         for p in range(len(self.replica.fragments)):
-            if held := self.replica.state(p):
-                self.disk.save(
-                    _snapshots_name(p), self.log.flush, p, self._leases.versions(p, held.version)
-                )
+            held = self.replica.state(p)
+            if held:
+                leased = self._leases.versions(p, held.version)
+                self.disk.save(_snapshots_name(p), self.log.flush, p, leased)
 
     def flush_at_exit(self) -> None:
         """Queues all deferred writes, and then a warning if the newest model is not on disk."""
@@ -395,7 +404,8 @@ class NodeStorage:
         If a failed write has left the log without a way to the current state, that state is offered
         too. The merge that would repair the log may never come.
         """
-        stored, held = tuple(self.log.snapshots(fragment)), self.replica.state(fragment)
+        stored = tuple(self.log.snapshots(fragment))
+        held = self.replica.state(fragment)
         if not held or (stored and (self.disk.is_waiting or not self.log.has_gap(held))):
             return stored
         return SnapshotInfo(held.version, held.digest), *stored
@@ -450,8 +460,10 @@ class NodeStorage:
     async def read_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """Returns a verified state from memory, the store, the fallback or the kept states, or
         None."""
-        key, sources = (fragment, version, digest), (self.store, self.fallback, self.kept)
+        key = (fragment, version, digest)
+        sources = (self.store, self.fallback, self.kept)
         found = (source.read_state(*key) for source in sources if source)
+        # The generator is lazy, so `next` does the reading in the disk thread.
         return await self._held_state(*key) or await self.disk.run(next, filter(None, found), None)
 
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
@@ -489,14 +501,14 @@ class NodeStorage:
     def _resume(
         self, fragment: int, run_id: str, genesis_digest: str, signer: Signer, unvouched: bool
     ) -> Chain | None:
-        stored, keep = self.store.load(fragment), self._keep_payload
+        stored = self.store.load(fragment)
         if stored is None:
             return None
         if unvouched and stored.record is None and stored.state.version:
             self.replica.put(stored.state)
             return Chain(stored.state.version, stored.state.digest)
         try:
-            return replay(stored, run_id, genesis_digest, signer, self.replica, keep)
+            return replay(stored, run_id, genesis_digest, signer, self.replica, self._keep_payload)
         except P2PDilocoError as error:
             logger.warning(
                 "fragment %d: the saved log is invalid and is ignored: %s", fragment, error

@@ -25,7 +25,8 @@ def load_orders(directory: Path, run_id: str, owner: str) -> OrderLog:
 
     Damage is only logged, because other peers supply the missing orders.
     """
-    log, path = empty_log(run_id, owner), directory / ORDERS_FILE
+    log = empty_log(run_id, owner)
+    path = directory / ORDERS_FILE
     try:
         for order in read_orders(path):
             log.add(order)

@@ -52,7 +52,8 @@ def claim_directory(directory: Path) -> None:
 
 def require_absent(directory: Path, names: Iterable[str]) -> None:
     """Raises a UserError that lists those of `names` that exist in `directory`."""
-    if taken := sorted(name for name in names if os.path.lexists(directory / name)):
+    taken = sorted(name for name in names if os.path.lexists(directory / name))
+    if taken:
         raise UserError(
             f"{directory} already contains {', '.join(taken)}, which p2pdiloco would overwrite; "
             "choose another --dir, or move what is listed elsewhere"

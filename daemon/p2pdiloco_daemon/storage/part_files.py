@@ -82,9 +82,11 @@ class PartFiles:
         notes = read_small(self._notes(fragment, part.version)) or b""
         body = self._body(fragment, part.version)
         found: dict[int, int] = {}
-        whole = (len(notes) - _HEAD.size) // _NOTE.size * _NOTE.size
+        # A crash may have cut the last entry short.
+        num_entries = max(0, (len(notes) - _HEAD.size) // _NOTE.size)
+        entries = notes[_HEAD.size :][: num_entries * _NOTE.size]
         with logging_store_errors(), disk_access(body), body.open("rb", buffering=0) as file:
-            for offset, size, digest in _NOTE.iter_unpack(notes[_HEAD.size :][: max(0, whole)]):
+            for offset, size, digest in _NOTE.iter_unpack(entries):
                 if offset + size > len(buffer):
                     continue
                 chunk = buffer[offset : offset + size]

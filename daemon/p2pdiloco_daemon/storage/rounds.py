@@ -77,7 +77,8 @@ class Rounds:
     """
 
     def __init__(self, replica: Replica, compute: Compute) -> None:
-        self._replica, self._compute = replica, compute
+        self._replica = replica
+        self._compute = compute
         self.running: dict[RoundId, OpenRound] = {}
 
     def open(self, round_id: RoundId) -> None:
@@ -91,7 +92,8 @@ class Rounds:
         """Adds a pulled contribution to its round, and returns its digest. Raises PayloadError."""
         digest = await self.digest(payload)
         delta = await self._compute(self._replica.check_contribution, round_id.fragment, payload)
-        if round_ := self.running.get(round_id):  # else it ended meanwhile
+        round_ = self.running.get(round_id)
+        if round_:  # Otherwise the round has ended meanwhile.
             round_.pulled[peer, digest] = Pulled(payload, delta)
         return digest
 
@@ -157,9 +159,13 @@ def make_merge(
     p = round_id.fragment
     if replica.is_robust:
         merged = replica.merge_robustly(p, deltas, parts, density, norm_limit)
-        payload, norm, discounted = merged.payload, merged.norm, merged.discounted
+        payload = merged.payload
+        norm = merged.norm
+        discounted = merged.discounted
     else:
-        payload, norm, discounted = replica.merge(p, _weighted(deltas, parts), density), 0.0, 0
+        payload = replica.merge(p, _weighted(deltas, parts), density)
+        norm = 0.0
+        discounted = 0
     state = replica.apply(
         p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts)
     )
@@ -182,7 +188,8 @@ def make_aggregate(
         payload = replica.aggregate_robustly(p, deltas, parts, density)
     else:
         payload = replica.aggregate(p, _weighted(deltas, parts), density)
-    steps, tokens = sum(part.steps for part in parts), sum(part.tokens for part in parts)
+    steps = sum(part.steps for part in parts)
+    tokens = sum(part.tokens for part in parts)
     return Prepared(round_id, payload, steps, tokens)
 
 

@@ -228,12 +228,13 @@ class Store:
     def link_log(self, fragment: int, records: Mapping[int, bytes], other: "Store") -> None:
         """Hard-links the snapshots and merges of these records into `other`, if that is
         supported."""
-        p, made = fragment, {0: b"", **records}
+        p = fragment
+        wanted = {0: b"", **records}
         paths = [
             self._path(p, version, kind)
             for kind in ("snapshot", "merge")
             for version in self._versions(p, kind)
-            if self._has(p, version, kind, made)
+            if self._has(p, version, kind, wanted)
         ]
         with suppress(OSError):  # The caller checks which files were linked.
             for path in (*paths, self._fragments[p] / "records"):
@@ -241,7 +242,8 @@ class Store:
 
     def leads_to(self, fragment: int, version: int) -> bool:
         """Returns whether the newest snapshot and the merges after it reach that version."""
-        snapshots, merges = self._versions(fragment, "snapshot"), self._versions(fragment, "merge")
+        snapshots = self._versions(fragment, "snapshot")
+        merges = self._versions(fragment, "merge")
         return bool(snapshots) and set(range(snapshots[-1] + 1, version + 1)) <= set(merges)
 
     def end_fallback(self, restored: Iterable[int]) -> None:
@@ -250,7 +252,8 @@ class Store:
 
         This needs no free space, and can be repeated after a crash.
         """
-        folder, unfinished = self.directory / FALLBACK, self.directory / UNFINISHED_FALLBACK
+        folder = self.directory / FALLBACK
+        unfinished = self.directory / UNFINISHED_FALLBACK
         shutil.rmtree(unfinished, ignore_errors=True)
         with disk_access(folder):
             for p in restored:
@@ -266,7 +269,8 @@ class Store:
         return entry is not None and entry.record == records[version]
 
     def _write_snapshot(self, state: FragmentState, record: bytes | None) -> None:
-        path, parts = self._path(state.fragment, state.version, "snapshot"), state_parts(state)
+        path = self._path(state.fragment, state.version, "snapshot")
+        parts = state_parts(state)
         head = seal(state.fragment, state.version, record or b"", parts, state.digest)
         self._write(path, head, parts)
 
@@ -394,10 +398,12 @@ class Store:
         `reach`, one more stays. The records of pruned merges move to the file `records`.
         """
         snapshots = self._versions(fragment, "snapshot")
-        older, newest = snapshots[:-SNAPSHOTS_KEPT], snapshots[-SNAPSHOTS_KEPT:]
+        older = snapshots[:-SNAPSHOTS_KEPT]
+        newest = snapshots[-SNAPSHOTS_KEPT:]
         if reach is not None and newest[0] > reach:
             newest = [*older[-1:], *newest]
-        kept = [*[v for v in leased if v in older][:LEASED_MAX], *newest]
+        leased_snapshots = [version for version in leased if version in older]
+        kept = [*leased_snapshots[:LEASED_MAX], *newest]
         oldest = min([*kept, *leased, kept_after])
         gone = [v for v in self._versions(fragment, "merge") if v <= oldest and v not in pinned]
         if gone:
@@ -421,14 +427,16 @@ class Store:
                 offset += _RECORD_HEAD.size + size
                 records[version] = body[offset - size : offset]
         for version in self._versions(fragment, "merge"):
-            if merge := self._entry(fragment, version, "merge"):
+            merge = self._entry(fragment, version, "merge")
+            if merge:
                 records[version] = merge.record
         return records
 
     def _save_records(self, fragment: int, records: Mapping[int, bytes]) -> None:
         newest = sorted(records.items())[-RECORDS_KEPT:]
-        parts = [part for v, r in newest for part in (_RECORD_HEAD.pack(v, len(r)), r)]
-        body = b"".join(parts)
+        body = b"".join(
+            _RECORD_HEAD.pack(version, len(record)) + record for version, record in newest
+        )
         head = seal(fragment, 0, b"", [body], payload_digest(body))
         self._write(self._fragments[fragment] / "records", head, [body])
 
@@ -443,7 +451,8 @@ class Store:
 
     def _records_before(self, fragment: int, version: int) -> tuple[bytes, ...]:
         """Returns the records below `version`, back to the first that is missing or damaged."""
-        known, records = self._records(fragment), list[bytes]()
+        known = self._records(fragment)
+        records = list[bytes]()
         while record := known.get(version - len(records) - 1):
             records.append(record)
         return tuple(reversed(records))

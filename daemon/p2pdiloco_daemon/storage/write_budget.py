@@ -44,7 +44,8 @@ class TokenBucket:
     def __init__(
         self, share: float, largest_bytes: int, clock: Clock, limit: int | None = None
     ) -> None:
-        self._seconds_for, self._clock = partial(seconds_to_earn, share=share, limit=limit), clock
+        self._seconds_for = partial(seconds_to_earn, share=share, limit=limit)
+        self._clock = clock
         largest_s = self._seconds_for(largest_bytes)
         self._capacity_s = max(CAPACITY_S, largest_s)
         self._empty_at = clock() - max(0.0, CAPACITY_S - 2 * largest_s)

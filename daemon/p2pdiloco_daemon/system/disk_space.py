@@ -28,7 +28,8 @@ def free_disk_bytes(path: Path) -> int:
     existing = next(each for each in (path, *path.absolute().parents) if each.exists())
     free = shutil.disk_usage(existing).free
     if wsl.is_wsl() and existing.stat().st_dev == wsl.ROOT.stat().st_dev:
-        return min(free, max((shutil.disk_usage(d).free for d in wsl.host_drives()), default=free))
+        free_on_windows = (shutil.disk_usage(drive).free for drive in wsl.host_drives())
+        return min(free, max(free_on_windows, default=free))
     return free
 
 

@@ -20,7 +20,8 @@ def tree_written_bytes(pid: int | None = None) -> int | None:
     """
     if not psutil.LINUX:
         return None
-    leader, counts = psutil.Process(pid), []
+    leader = psutil.Process(pid)
+    counts = []
     for process in (leader, *leader.children(recursive=True)):
         # The process has just ended, or the kernel has no such count.
         with suppress(OSError, KeyError):

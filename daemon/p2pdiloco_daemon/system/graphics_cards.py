@@ -47,8 +47,7 @@ def _maker(device: Path) -> Maker | None:
             is_card = int((device / "mem_info_vram_total").read_text()) >= AMD_MEMORY_BYTES_MIN
         else:
             is_display = (device / "class").read_text().startswith(_DISPLAY_CLASS)
-            is_card = is_display and not (
-                maker == "Intel" and device.name.startswith(_INTEL_BUILT_IN)
-            )
+            is_built_in = maker == "Intel" and device.name.startswith(_INTEL_BUILT_IN)
+            is_card = is_display and not is_built_in
         return maker if is_card else None
     return None

@@ -48,7 +48,8 @@ def import_failure(error: BaseException, *effects: BaseException) -> LibraryErro
     if packages and not _is_required(packages[0]):
         return None
     cause = error.__context__ if isinstance(error, SystemExit) else error.__cause__
-    if cause and (failure := import_failure(cause, error, *effects)):
+    failure = import_failure(cause, error, *effects) if cause else None
+    if failure:
         return failure
     if not packages or not isinstance(error, Exception):
         return None
@@ -69,7 +70,8 @@ def run_child_module(module: str, preload_error: Exception | None = None) -> Non
             raise preload_error
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except (Exception, SystemExit) as error:
-        if not (failure := import_failure(error)):
+        failure = import_failure(error)
+        if not failure:
             raise
         sys.stderr.write(f"{failure}\n")
         sys.exit(IMPORT_FAILED_CODE)

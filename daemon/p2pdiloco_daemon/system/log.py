@@ -125,5 +125,5 @@ def drop_malformed_requests(record: logging.LogRecord) -> bool:
     Anybody who can reach the port could otherwise fill the log with tracebacks.
     """
     error = record.exc_info[1] if record.exc_info else None
-    strange = (HttpProcessingError, web.RequestPayloadError, ConnectionResetError)
-    return not isinstance(error, strange)
+    malformed = (HttpProcessingError, web.RequestPayloadError, ConnectionResetError)
+    return not isinstance(error, malformed)

@@ -61,9 +61,12 @@ class LagMonitor:
         with Watchdog() as watchdog:
             while True:
                 watchdog.ticks += 1
-                due, began, busy = loop.time() + TICK_S, self._clock(), self._busy()
+                due = loop.time() + TICK_S
+                began = self._clock()
+                busy = self._busy()
                 await asyncio.sleep(TICK_S)
-                late_s, away_s = loop.time() - due, self._clock() - began - TICK_S
+                late_s = loop.time() - due
+                away_s = self._clock() - began - TICK_S
                 if away_s >= SLEEP_S and self._busy() - busy < SLEEP_BUSY_MAX * away_s:
                     self._on_sleep(away_s)
                     continue
@@ -108,16 +111,18 @@ class Watchdog:
         The stacks are returned only once for each stall.
         """
         if self.ticks != self._seen:
-            self._seen, self._looks = self.ticks, 0
+            self._seen = self.ticks
+            self._looks = 0
             return None
         self._looks += 1
         return _stacks() if self._looks == WATCHES_MAX else None
 
     def _watch(self) -> None:
         while not self._stop.wait(WATCH_S):
-            if stacks := self.look():
+            stacks = self.look()
+            if stacks:
                 seconds = WATCHES_MAX * WATCH_S
-                logger.warning("the event loop stands still since %.0f s:\n%s", seconds, stacks)
+                logger.warning("the event loop has been blocked for %.0f s:\n%s", seconds, stacks)
 
 
 def _stacks() -> str:

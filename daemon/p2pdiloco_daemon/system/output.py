@@ -49,7 +49,8 @@ def queue_output() -> None:
     _queues[2] = OutputQueue(os.dup(2), lambda _: None)
     _queues[1] = _queues[2] if os.path.sameopenfile(1, 2) else OutputQueue(os.dup(1), _warn)
     for fd, name in _NAMES.items():
-        if backlog := os.environ.pop(_BACKLOG.format(fd), None):
+        backlog = os.environ.pop(_BACKLOG.format(fd), None)
+        if backlog:
             with open(int(backlog), "rb") as file:
                 _queues[fd].put(file.read())
         setattr(sys, name, _Stream(fd, getattr(sys, name)))
@@ -59,7 +60,8 @@ def queue_output() -> None:
 
 def write_output(fd: int, data: bytes) -> None:
     """Writes to descriptor 1 or 2, through its queue if it has one. Errors are ignored."""
-    if queue := _queues.get(fd):
+    queue = _queues.get(fd)
+    if queue:
         queue.put(data)
         return
     with suppress(OSError):
@@ -69,12 +71,14 @@ def write_output(fd: int, data: bytes) -> None:
 
 def is_output_behind() -> bool:
     """Returns whether stderr is held or slow. Redraws would then push lines out of its queue."""
-    return bool((queue := _queues.get(2)) and queue.is_behind)
+    queue = _queues.get(2)
+    return bool(queue and queue.is_behind)
 
 
 def require_output() -> None:
     """Waits briefly for stdout to be written, and raises the OSError if that has failed."""
-    if queue := _queues.get(1):
+    queue = _queues.get(1)
+    if queue:
         queue.drain(DRAIN_S)
         if queue.error:
             raise queue.error
@@ -135,7 +139,8 @@ class _Descriptor(io.RawIOBase):
     """A raw stream that writes to descriptor 1 or 2 through its queue."""
 
     def __init__(self, fd: int) -> None:
-        self._fd, self.name = fd, f"<{_NAMES[fd]}>"
+        self._fd = fd
+        self.name = f"<{_NAMES[fd]}>"
 
     def writable(self) -> bool:
         return True
@@ -145,7 +150,8 @@ class _Descriptor(io.RawIOBase):
         return len(data)
 
     def fileno(self) -> int:
-        return queue.fd if (queue := _queues.get(self._fd)) else self._fd
+        queue = _queues.get(self._fd)
+        return queue.fd if queue else self._fd
 
     def isatty(self) -> bool:
         return os.isatty(self.fileno())
@@ -188,7 +194,8 @@ def _backlogs() -> Iterator[tuple[int, bytes]]:
         with suppress(KeyboardInterrupt):
             queue.drain(DRAIN_S)
         queue.stop()
-        if backlog := queue.unwritten():
+        backlog = queue.unwritten()
+        if backlog:
             yield fds[0], backlog
 
 

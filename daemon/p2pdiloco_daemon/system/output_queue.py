@@ -78,7 +78,8 @@ class OutputQueue:
         If it is stuck in a write, it holds no lock and ends after that write.
         """
         with self._changed:
-            self._is_stopped, thread = True, self._thread
+            self._is_stopped = True
+            thread = self._thread
             self._changed.notify_all()
         if thread:
             thread.join(POLL_S + BEHIND_S)
@@ -119,14 +120,16 @@ class OutputQueue:
                 # Waiting here, not in `write`, lets `stop` know exactly what has been written.
                 if select.select([], [self.fd], [], POLL_S)[1]:
                     num_written = self.write_some(self._batch[: select.PIPE_BUF])
-                    self.error, self._batch = None, self._batch[num_written:]
+                    self.error = None
+                    self._batch = self._batch[num_written:]
             except BlockingIOError:  # Another program has made the terminal non-blocking.
                 time.sleep(POLL_S)
             except OSError as error:
                 if self.error is None:
                     self._on_error(error)
                 with self._changed:
-                    self.error, self._batch = error, b""
+                    self.error = error
+                    self._batch = b""
                     self._num_dropped += self._batch_lines
 
     def _take_batch(self) -> bool:
@@ -142,5 +145,6 @@ class OutputQueue:
                 while self._lines and len(lines) + len(self._lines[0]) <= select.PIPE_BUF:
                     lines += self._pop()
                 self._batch = self._note() + lines
-                self._batch_lines, self._num_dropped = self._num_dropped + lines.count(b"\n"), 0
+                self._batch_lines = self._num_dropped + lines.count(b"\n")
+                self._num_dropped = 0
             return True

@@ -75,7 +75,8 @@ class Meter:
             self._samples.clear()
         if done_bytes != self.done_bytes:
             self._moved_at = self._now()
-        self.done_bytes, self.total_bytes = done_bytes, total_bytes
+        self.done_bytes = done_bytes
+        self.total_bytes = total_bytes
         if not self._samples or self._now() >= self._samples[-1][0] + 1:
             self._samples.append((self._now(), done_bytes))
 
@@ -85,7 +86,10 @@ class Meter:
 
     @property
     def bytes_per_s(self) -> float | None:
-        if not self._samples or (elapsed_s := self._now() - self._samples[0][0]) < 1:
+        if not self._samples:
+            return None
+        elapsed_s = self._now() - self._samples[0][0]
+        if elapsed_s < 1:
             return None
         if self._still_s >= STALLED_S:
             return 0.0
@@ -93,7 +97,8 @@ class Meter:
 
     @property
     def left_s(self) -> float | None:
-        speed, total = self.bytes_per_s, self.total_bytes
+        speed = self.bytes_per_s
+        total = self.total_bytes
         left_s = max(0, total - self.done_bytes) / speed if speed and total else inf
         return left_s if left_s <= LEFT_MAX_S else None
 
@@ -106,9 +111,11 @@ class Meter:
         parts = [decimal(self.done_bytes)]
         if self.total_bytes:
             parts = [f"{int(self.percent or 0)} % of {decimal(self.total_bytes)}"]
-        if speed := self.bytes_per_s:
+        speed = self.bytes_per_s
+        if speed:
             parts.append(f"{decimal(round(speed))}/s")
-        if left_s := self.left_s:
+        left_s = self.left_s
+        if left_s:
             parts.append(f"{rough_duration(left_s)} left")
         if self._still_s >= STALLED_S and self.percent != 100:
             parts.append(f"no progress for {rough_duration(self._still_s)}")

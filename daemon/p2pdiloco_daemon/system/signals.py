@@ -26,7 +26,9 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
     `supervisor_fd` is the read end of a pipe that nobody writes to. It reaches EOF however the
     supervisor exits, and that sets the event too.
     """
-    stop, loop, task = asyncio.Event(), asyncio.get_running_loop(), asyncio.current_task()
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task
 
     def on_signal() -> None:
@@ -57,7 +59,9 @@ def stop_signals(supervisor_fd: int | None = None) -> Iterator[asyncio.Event]:
 @contextmanager
 def calling_on_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     """Calls `on_signal` on the running loop for each request to stop."""
-    loop, numbers, handle = asyncio.get_running_loop(), _numbers(), _handler(on_signal)
+    loop = asyncio.get_running_loop()
+    numbers = _numbers()
+    handle = _handler(on_signal)
     before = {number: signal.getsignal(number) for number in numbers}
     for number in numbers:
         loop.add_signal_handler(number, handle, number)
@@ -120,7 +124,8 @@ def _handler(on_signal: Callable[[], None]) -> Callable[..., None]:
 
     def handle(number: int, _frame: object = None) -> None:
         nonlocal is_first
-        counts, is_first = is_first or number != signal.SIGHUP, False
+        counts = is_first or number != signal.SIGHUP
+        is_first = False
         if counts:
             on_signal()
 

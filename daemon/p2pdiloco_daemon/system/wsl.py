@@ -35,7 +35,8 @@ def host_drives() -> list[Path]:
     """Returns the mounted drives that hold a distribution's disk, or C: if Windows does not say."""
     listing = ask("reg.exe", "query", _DISTRIBUTIONS, "/s", "/v", "BasePath")
     letters = re.findall(r"\b([a-z]):\\", listing.lower()) or ["c"]
-    return [drive for each in letters if (drive := ROOT / "mnt" / each).is_mount()]
+    drives = (ROOT / "mnt" / letter for letter in letters)
+    return [drive for drive in drives if drive.is_mount()]
 
 
 def ask(name: str, *arguments: str) -> str:

@@ -300,7 +300,7 @@ def test_status_says_what_keeps_the_learner_from_starting(
         node_name="lab",
         run=Run(id="ab" * 16, name="kjv"),
         state=NodeState.ISOLATED,
-        sentence="The learner process ended and is started again.",
+        sentence="The learner process has stopped, and is being restarted.",
         uptime_s=5.0,
         learner=Learner(state=LearnerState.RESTARTING, last_error="no text here"),
     )

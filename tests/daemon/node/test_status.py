@@ -488,7 +488,7 @@ def test_a_rollout_worker_that_is_down_is_told(tmp_path: Path) -> None:
         serving = ServingWorkload(Stub(), Completions())
         serving.worker_report = RolloutReport()
         reporter.workload = serving
-        told = "The rollout worker ended and is started again. Killed by SIGKILL."
+        told = "The rollout worker has stopped, and is being restarted. Killed by SIGKILL."
         assert told not in reporter.status().sentence
         serving.worker_report.take(rollouts.Died("killed by SIGKILL", 1.0), reporter.now())
         assert reporter.status().sentence.startswith(told)

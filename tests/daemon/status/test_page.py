@@ -210,7 +210,9 @@ def test_a_command_in_advice_is_shown_as_code(page: Page, node: Served) -> None:
     told = diagnose(facts_of("swarm", "old_driver"))
     shows(page, node, replace(status(), findings=told.findings))
     expect(page.locator("#problems code")).to_have_text("--device cpu")
-    expect(page.locator("#problems")).to_contain_text("join with --device cpu to leave it so")
+    expect(page.locator("#problems")).to_contain_text(
+        "join with --device cpu to keep using the CPU"
+    )
 
 
 def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node: Served) -> None:

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.shell.interface import Shell
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 
-_SCORING = Activity.SCORING.name
+_EVALUATING = Activity.SCORING.name
 
 
 class StrategyHandlers(ABC):
@@ -34,7 +34,7 @@ class StrategyHandlers(ABC):
         what it has learnt after that snapshot."""
         self._speed: RolloutSpeed | None = None
         """Measures the learner's speed, once the learner has had to wait for rollouts."""
-        self._is_scoring = False
+        self._is_evaluating = False
 
     @abstractmethod
     def carry_out(self, action: actions.Action) -> None:
@@ -42,8 +42,10 @@ class StrategyHandlers(ABC):
 
     def install(self, action: actions.InstallFragment) -> None:
         """Gives the learner the current state of a fragment, from which it continues to train."""
-        p, learner = action.fragment, self._shell.learner
-        state, offered = self._storage.replica.state(p), self._offered.pop(p, None)
+        p = action.fragment
+        learner = self._shell.learner
+        state = self._storage.replica.state(p)
+        offered = self._offered.pop(p, None)
         assert state, f"fragment {p} is not held"
         if learner is None:
             return
@@ -51,7 +53,8 @@ class StrategyHandlers(ABC):
             learner.follow(action.progress)
         # Buffers keep no local change, because that could make a variance negative.
         keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
-        if (lookahead := self._storage.lookahead(p)) or keep:
+        lookahead = self._storage.lookahead(p)
+        if lookahead or keep:
             start = Weights(state.anchor, lookahead)
             learner.rebase(p, state.version, start, keep, offered)
         else:
@@ -71,9 +74,9 @@ class StrategyHandlers(ABC):
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
                 blocks = unpacked(event.blocks)
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
-            case messages.Alive(activity) if self._is_scoring != (activity == _SCORING):
-                self._is_scoring = activity == _SCORING
-                post(events.ScoringChanged(self._is_scoring))
+            case messages.Alive(activity) if self._is_evaluating != (activity == _EVALUATING):
+                self._is_evaluating = activity == _EVALUATING
+                post(events.ScoringChanged(self._is_evaluating))
             case messages.BatchesSeen(tag):
                 post(events.BatchesSeen(tag))
             case messages.LoopEnded():

@@ -79,11 +79,13 @@ class HybridHandlers(QuorumHandlers):
 
     def _blended(self, event: messages.Blended) -> None:
         """Tells the core whether the learner has applied a blend."""
-        if action := self._blends.pop(event.fragment, None):
-            if event.done:
-                self._shell.post(events.ValuesBlended(action.fragment, action.round))
-            else:
-                self._values_lost(action, "the learner has received another version")
+        action = self._blends.pop(event.fragment, None)
+        if not action:
+            return
+        if event.done:
+            self._shell.post(events.ValuesBlended(action.fragment, action.round))
+        else:
+            self._values_lost(action, "the learner has received another version")
 
     def _values_lost(self, action: actions.TakeValues | actions.BlendValues, reason: str) -> None:
         self._shell.post(events.ValuesLost(action.fragment, action.round, reason))

@@ -131,7 +131,8 @@ def training(facts: Facts) -> Finding:
 
 def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
     """Returns why no other node can be reached, as far as this node knows, and what to do."""
-    if (reason := facts.isolation_reason) is None:
+    reason = facts.isolation_reason
+    if reason is None:
         names = facts.silent_names
         silence = f"Nothing arrives from {name_list(names)}." if names else ""
         if facts.hears_first_peer:

@@ -37,7 +37,7 @@ def learner_dead(facts: Facts) -> Finding | None:
         return None
     return Finding.of(
         Cause.LEARNER_DEAD,
-        "The learner process ended and is started again.",
+        "The learner process has stopped, and is being restarted.",
         _error_summary(facts.learner_death),
         _advice_on_death(facts.learner_death),
     )
@@ -49,8 +49,8 @@ def learner_stuck(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.LEARNER_STUCK,
         f"The learner has taken no step for more than {facts.learner_still_s:.0f} s.",
-        "Its process hangs, was stopped, or waits for the machine.",
-        "The node restarts one that hangs. Check whether this machine is overloaded or swaps.",
+        "Its process hangs, was stopped, or is short of CPU time or memory.",
+        "The node restarts a learner that hangs. Check whether this machine is overloaded.",
     )
 
 
@@ -59,7 +59,7 @@ def rollouts_dead(facts: Facts) -> Finding | None:
         return None
     return Finding.of(
         Cause.ROLLOUTS_DEAD,
-        "The rollout worker ended and is started again.",
+        "The rollout worker has stopped, and is being restarted.",
         _error_summary(facts.rollouts_death),
         _advice_on_death(facts.rollouts_death),
     )
@@ -73,7 +73,7 @@ def gpu_unused(facts: Facts) -> Finding | None:
         "This node trains on the CPU, although the machine has a GPU.",
         as_sentence("; ".join(facts.idle_gpus)),
         "Install a torch that fits the GPU and its driver (docs/how-to/install.md#which-torch), "
-        "or join with `--device cpu` to leave it so.",
+        "or join with `--device cpu` to keep using the CPU.",
     )
 
 
@@ -88,4 +88,4 @@ def _error_summary(death: Death) -> str:
 def _advice_on_death(death: Death) -> str:
     if death.may_lack_memory:
         return "If this keeps happening, close other programs or give the node more memory."
-    return "The cause is on this machine. The node tries again by itself, so mending it is enough."
+    return "The cause is on this machine. Once you have fixed it, the node recovers by itself."

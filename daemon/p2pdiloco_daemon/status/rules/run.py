@@ -17,7 +17,8 @@ def faulty(facts: Facts) -> Finding | None:
 
 
 def loss_jumped(facts: Facts) -> Finding | None:
-    if (jump := facts.jump) is None:
+    jump = facts.jump
+    if jump is None:
         return None
     now = "is no longer finite" if jump.loss is None else f"has jumped to {jump.loss:.3f}"
     return Finding.of(
@@ -57,14 +58,17 @@ def step_overdue(facts: Facts) -> Finding | None:
 
 def not_learning(facts: Facts) -> Finding | None:
     """Reports an RL run whose recent steps had no gradient, with the likeliest reason."""
-    if (last := facts.learning) is None or last.steps_unlearnt < UNLEARNT_STEPS:
+    last = facts.learning
+    if last is None or last.steps_unlearnt < UNLEARNT_STEPS:
         return None
+    cut = last.cut_share or 0
     if last.reward is None:
-        why, advice = "The task's code gives no reward.", "The members' logs have its errors."
+        why = "The task's code gives no reward."
+        advice = "The members' logs have its errors."
     elif (last.alike_share or 0) < 1:
         why = "The learners drop their episodes as too old, or their gradients are not finite."
         advice = "The members' pages tell which."
-    elif (cut := last.cut_share or 0) > 0.5:
+    elif cut > 0.5:
         why = f"A limit cuts off {cut:.0%} of the answers, and a group's rewards are all equal."
         advice = (
             "Start anew with a higher rl.answer_tokens_max, rl.turns_max or data.sequence_length."
@@ -72,9 +76,9 @@ def not_learning(facts: Facts) -> Finding | None:
     else:
         why = f"All answers to a prompt get the same reward, on average {last.reward:.3g}."
         advice = (
-            "Unless that is the most, read the episodes. The model may need easier prompts or a "
-            "reward for partial success. If it has settled on one answer, use `p2pdiloco rollback "
-            "--best` and a lower rate."
+            "Unless that is the highest reward, read the episodes. The model may need easier "
+            "prompts or a reward for partial success. If it has settled on one answer, use "
+            "`p2pdiloco rollback --best` and a lower rate."
         )
     headline = f"The last {last.steps_unlearnt:,} steps had nothing to learn from."
     return Finding.of(Cause.NOT_LEARNING, headline, why, advice)

@@ -121,7 +121,8 @@ async def call_in_child(
         child.writer.close()
         await child.ends_within(EXIT_S)
         await asyncio.wait((reading,), timeout=EXIT_S)
-    code, stderr = child.process.returncode, child.stderr_tail.decode(errors="replace").strip()
+    code = child.process.returncode
+    stderr = child.stderr_tail.decode(errors="replace").strip()
     if code == IMPORT_FAILED_CODE and stderr:
         sentence = stderr.splitlines()[-1]
         raise ChildFailed(sentence, code, stderr) from LibraryError(sentence)

@@ -83,7 +83,8 @@ class WarningEvents(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
             with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
-                text, is_whole = record.getMessage(), hasattr(record, WHOLE_WARNING)
+                text = record.getMessage()
+                is_whole = hasattr(record, WHOLE_WARNING)
                 send_event("warning", text if is_whole else text.partition("\n")[0])
 
 
@@ -94,14 +95,14 @@ class CommandOutput:
         self.invite: str | None = None
         self.error: str | None = None
         self.last_line = "it said nothing"
-        self._on_line, self._on_event = on_line, on_event
+        self._on_line = on_line
+        self._on_event = on_event
         self._unfinished_line = b""
 
     def feed(self, data: bytes) -> None:
         """Takes the next bytes of the output."""
-        *lines, self._unfinished_line = (self._unfinished_line[-LINE_BYTES_MAX:] + data).split(
-            b"\n"
-        )
+        pending = self._unfinished_line[-LINE_BYTES_MAX:] + data
+        *lines, self._unfinished_line = pending.split(b"\n")
         for line in lines:
             self._take(line)
 

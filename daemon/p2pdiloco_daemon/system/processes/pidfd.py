@@ -17,7 +17,8 @@ def pidfd_open(pid: int) -> int:
     syscall = ctypes.CDLL(None, use_errno=True).syscall
     fd: int = syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
     if fd < 0:
-        raise OSError(error := ctypes.get_errno(), os.strerror(error))
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
     return fd
 
 

@@ -84,7 +84,8 @@ class Supervisor(ABC, Generic[C, M]):
 
     async def keep_alive(self) -> None:
         """Runs and restarts the process until `stop`."""
-        deaths, loop = 0, asyncio.get_running_loop()
+        deaths = 0
+        loop = asyncio.get_running_loop()
         try:
             while not self._stopping.is_set():
                 started = loop.time()
@@ -152,7 +153,9 @@ class Supervisor(ABC, Generic[C, M]):
         death = Death(f"{self.name} was left")
         if child is None:
             return death
-        self._child, self._kill_reason, self._hung_in = child, None, None
+        self._child = child
+        self._kill_reason = None
+        self._hung_in = None
         self._watchdog.reset()
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -254,12 +257,12 @@ async def kept_alive(make: Callable[[int], K], sizes: Sequence[int]) -> AsyncIte
     """
     memory_fd = open_memory_file(memory_bytes(sizes))
     try:
-        keeper = make(memory_fd)
+        supervisor = make(memory_fd)
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(keeper.keep_alive(), name=keeper.name)
+            tasks.create_task(supervisor.keep_alive(), name=supervisor.name)
             try:
-                yield keeper
+                yield supervisor
             finally:
-                await keeper.stop()
+                await supervisor.stop()
     finally:
         os.close(memory_fd)

@@ -105,7 +105,8 @@ class Watchdog:
         Polls in which `has_work` is false are not charged. They do not reset the count either,
         because callers time out and withdraw their work before the deadline.
         """
-        usage, age_s = None, 0.0
+        usage = None
+        age_s = 0.0
         while self._charged_s < self._deadline_s:
             await asyncio.sleep(POLL_S)
             age_s += POLL_S

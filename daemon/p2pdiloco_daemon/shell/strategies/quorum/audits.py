@@ -46,23 +46,25 @@ class Audits:
 
         If the merge is false, its payloads are saved so that other members can verify that.
         """
-        record, storage, post = action.record, self._storage, self._shell.post
-        own = _Wanted(record.synchronizer, record.payload_digest, record.payload_bytes)
+        record = action.record
+        storage = self._storage
+        post = self._shell.post
+        merge = _Wanted(record.synchronizer, record.payload_digest, record.payload_bytes)
         inputs = [_Wanted(p.peer, *p.attestation[:2]) for p in record.contributors if p.attestation]
         if len(inputs) < len(record.contributors):
             post(events.MergeAudited(record, "it lists a contribution that is not signed"))
             return
         bytes_max = storage.replica.payload_bytes_max(record.fragment)
-        if any(each.num_bytes > bytes_max for each in (own, *inputs)):
+        if any(each.num_bytes > bytes_max for each in (merge, *inputs)):
             post(events.MergeAudited(record, "it lists a payload that is too large"))
             return
         try:
-            found = await self._collect(action, [own, *inputs])
+            found = await self._collect(action, [merge, *inputs])
         except Expected as error:
             post(events.AuditFailed(record, reason_of(error), self._is_owed(action)))
             return
         payloads = [found[each.digest] for each in inputs]
-        flaw = await storage.compute(storage.replica.audit, record, found[own.digest], payloads)
+        flaw = await storage.compute(storage.replica.audit, record, found[merge.digest], payloads)
         if flaw:
             storage.disk.save("proofs", storage.audit_files.keep_proof, record.digest, found)
         post(events.MergeAudited(record, flaw))
@@ -79,7 +81,8 @@ class Audits:
     ) -> dict[str, Buffer]:
         """Returns the payloads by digest, or raises the first failure."""
         found: dict[str, Buffer] = {}
-        waiting, slots = iter(wanted), asyncio.Semaphore(FETCHES_MAX)
+        waiting = iter(wanted)
+        slots = asyncio.Semaphore(FETCHES_MAX)
 
         async def work() -> None:
             for each in waiting:
@@ -99,16 +102,19 @@ class Audits:
         self, record: Record, wanted: _Wanted, donors: Sequence[PeerId], slots: asyncio.Semaphore
     ) -> Buffer:
         """Returns a payload from local storage, or else from its author and the donors."""
-        storage, node = self._storage, self._shell.node.state
+        storage = self._storage
+        node = self._shell.node.state
         key = record.fragment, record.version, wanted.digest
         kept = await storage.disk.run(storage.audit_files.read, wanted.digest)
-        if payload := kept or await storage.merge_payload(*key):
+        payload = kept or await storage.merge_payload(*key)
+        if payload:
             return payload
         authors = [wanted.author] if node.is_alive(wanted.author) else []
         asked = [peer for peer in dict.fromkeys([*authors, *donors]) if peer != node.me]
         body = Download(wanted.num_bytes)
         body.slots = slots
-        path, num_bytes = audit_path(*key), wanted.num_bytes
+        path = audit_path(*key)
+        num_bytes = wanted.num_bytes
         return await fetch_checked(
             self._shell, asked, path, num_bytes, wanted.digest, check_payload, body
         )

@@ -86,7 +86,8 @@ class Checks:
     async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
         for _ in range(round(DEADLINE_S / POLL_S)):
-            if model := checkpoint_of(self._storage.replica, self._shell.node.state.registers):
+            model = checkpoint_of(self._storage.replica, self._shell.node.state.registers)
+            if model:
                 return model
             await asyncio.sleep(POLL_S)
         raise P2PDilocoError(f"the model was not ready in {DEADLINE_S:.0f} s")

@@ -109,8 +109,11 @@ class QuorumHandlers(StrategyHandlers):
 
         With `at_once`, the learner's last snapshot is used instead of a new one.
         """
-        learner, p, base = self._shell.learner, action.round.fragment, action.round.version - 1
-        if behind := self._behind.get(p):
+        learner = self._shell.learner
+        p = action.round.fragment
+        base = action.round.version - 1
+        behind = self._behind.get(p)
+        if behind:
             base = behind.version
         if learner is None:
             self._shell.post(events.ContributionFailed(action.round, DeclineReason.NOT_RUNNING))
@@ -134,10 +137,12 @@ class QuorumHandlers(StrategyHandlers):
 
         `num_installs` is the fragment's count of installs when the encoding was started.
         """
-        round_id, counters = action.round, (taken.steps, taken.tokens)
+        round_id = action.round
+        counters = (taken.steps, taken.tokens)
         try:
             values = taken.values
-            if behind := self._behind.get(taken.fragment):
+            behind = self._behind.get(taken.fragment)
+            if behind:
                 values = await self._storage.compute(self._storage.replica.rebased, values, behind)
             num_bytes = await self._storage.prepare(round_id, values, *counters, action.density)
             own = self._storage.contribution(round_id)
@@ -254,7 +259,9 @@ class Screener:
         self, action: actions.ScreenContributions, deltas: Sequence[EncodedVector]
     ) -> None:
         """Computes the findings in one job per payload, so that merges can run in between."""
-        compute, node, parts = self._shell.storage.compute, self._shell.node.state, action.parts
+        compute = self._shell.storage.compute
+        node = self._shell.node.state
+        parts = action.parts
         try:
             sizes = [await compute(size_of, delta) for delta in deltas]
             findings = await compute(size_findings, parts, sizes)
