@@ -184,6 +184,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
+        ("pacing", _pacing(status)),
         tokens,
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
@@ -194,6 +195,18 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
 
 def _synchronizer(status: JsonObject) -> str:
     known = status["synchronizer"]
-    who = "not known yet" if not known else "this node" if known["is_self"] else known["peer"]
+    if not known:
+        who = "not known yet"
+    elif known["is_self"]:
+        who = "this node"
+    else:
+        names = {member["peer"]: member["name"] for member in status["members"]}
+        who = name_and_id(known["peer"], names.get(known["peer"], ""))
     which = "of fragment 0, " if status.get("plan") else ""
     return f"{who} ({which}term {status['term']})"
+
+
+def _pacing(status: JsonObject) -> str | None:
+    """Returns the pacing policy and the next merge, or None unless the run is paced."""
+    pacing = status.get("pacing")
+    return f"{pacing['policy']}: {pacing['sentence']}" if pacing else None

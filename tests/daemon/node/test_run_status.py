@@ -127,6 +127,22 @@ def test_the_end_says_what_it_waits_for_and_then_how_to_export() -> None:
     assert "To get the final model" not in run.text()
 
 
+def test_the_command_shows_the_synchronizer_by_name() -> None:
+    run = Reported()
+    run.beat(B, name="kitchen")
+    led_by_b = replace(run.reporter.status(), synchronizer=view.Synchronizer(peer=B, is_self=False))
+    assert "synchronizer  kitchen (bert) (term " in "\n".join(summary(led_by_b.to_json()))
+    unlisted = replace(led_by_b, members=[])
+    assert "synchronizer  bert (term " in "\n".join(summary(unlisted.to_json()))
+
+
+def test_the_command_has_a_line_on_pacing_only_in_a_paced_run() -> None:
+    assert "pacing" not in Reported().text()
+    times = replace(make_node().state.config.times, slack_steps=4)
+    paced = Reported(times=times, pacing="calibrated")
+    assert "\npacing        calibrated: sync of fragment " in paced.text()
+
+
 def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
     """The status after so long among `peers`, which make a step of 100 tokens per second."""
     for _ in range(seconds):
