@@ -95,12 +95,26 @@ def summary(status: JsonObject) -> list[str]:
     rows = [row for part in parts for row in part(status)]
     lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in rows if text)]
     cards = {} if status["state"] == NodeState.PAUSED else figures.render(Status, status)
+    if _only_serves(status):
+        cards.pop("headline", None)  # Its figures are about training, so the page hides it too.
     for _, card in sorted(cards.items(), key=lambda each: each[0] != "headline"):
         lines.append("")
         for row in card:
             text = row["text"] or "not known yet"
             lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
     return [printable(line) for line in lines]
+
+
+def _only_serves(status: JsonObject) -> bool:
+    """Returns whether the node holds a finished run's model, and has started no learner."""
+    learner = status["learner"] or {}
+    return learner.get("state") == LearnerState.STOPPED and bool(status["fragments"])
+
+
+def _last_round(status: JsonObject) -> str | None:
+    if status["rounds"]:
+        return str(status["rounds"][0]["reason"])
+    return None if _only_serves(status) else "none yet"
 
 
 def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:
@@ -181,7 +195,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
         ("held out", f"{per_byte:.3f} nats per byte" if per_byte and unit == "token" else None),
-        ("last round", status["rounds"][0]["reason"] if status["rounds"] else "none yet"),
+        ("last round", _last_round(status)),
         ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
         ("pacing", _pacing(status)),

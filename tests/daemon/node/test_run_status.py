@@ -143,6 +143,15 @@ def test_the_command_has_a_line_on_pacing_only_in_a_paced_run() -> None:
     assert "\npacing        calibrated: sync of fragment " in paced.text()
 
 
+def test_a_node_that_only_serves_does_not_claim_that_nothing_was_merged() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    assert "\nmerges              0" in run.text()
+    run.reporter.learner = None
+    assert "\nmerges  " not in run.text() and "none yet" not in run.text()
+    assert "1,000 of 4,000 tokens merged" in run.text()
+
+
 def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
     """The status after so long among `peers`, which make a step of 100 tokens per second."""
     for _ in range(seconds):
