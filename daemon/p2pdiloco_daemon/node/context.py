@@ -28,6 +28,7 @@ from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.new_key import new_key_advice
 from p2pdiloco_daemon.node.status import StatusBuilder
+from p2pdiloco_daemon.node.unsaved_merges import act_and_warn
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
 from p2pdiloco_daemon.peers.network import running_network
 from p2pdiloco_daemon.rl.openai.routes import Completions
@@ -91,7 +92,7 @@ async def node_context(
             settle=settle,
             take_served=served.take,
             complete=completions.handle,
-            act=control.act,
+            act=partial(act_and_warn, control, status.build),
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
         status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
