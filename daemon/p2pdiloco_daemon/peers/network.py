@@ -59,8 +59,8 @@ class Deaths:
         if self._in_a_row >= DEATHS_MAX:
             raise NetworkError(
                 f"{reason}; that was {self._in_a_row} times in a row, each within "
-                f"{HEALTHY_S:.0f} s of its start, so this one has saved and left; "
-                "see what ends p2pd on this machine, then start again"
+                f"{HEALTHY_S:.0f} s of its start, so this node has saved and left; "
+                "find out what stops p2pd on this machine, then start the node again"
             )
         if self._in_a_row == 1:
             return 0.0
@@ -76,7 +76,7 @@ def first_start_failed(error: OSError) -> NetworkError:
     """Returns the error to raise if the first host fails to start, which is not retried."""
     return NetworkError(
         f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
-        "has memory left and what ends p2pd there, then start again"
+        "has free memory, or whether another program stops p2pd, then try again"
     )
 
 
@@ -306,7 +306,7 @@ class Network:
         current = self._current
         if current and current.may_relay != self.may_relay and not current.ended.done():
             change = "may relay for others again" if self.may_relay else "stops relaying for others"
-            logger.info("this node %s, so its network process is started anew", change)
+            logger.info("this node %s, so its network process is restarted", change)
             current.ended.set_result(None)
 
     async def _run_one_host(self) -> str | None:
@@ -336,7 +336,7 @@ class Network:
             if self._work:
                 self._start_work(current)
             if self._outage:
-                logger.info("the network is there again", extra=ESSENTIAL)
+                logger.info("the network process is running again", extra=ESSENTIAL)
             self._outage = None
             self._opened.set()
             self._replace_unfit_host()  # A limit may have changed while the host started.

@@ -72,7 +72,7 @@ def restore_node(
     kept = storage.load_json(SAVED_NODE)
     if not isinstance(kept, dict):
         if kept is not None:
-            logger.warning("the kept ledger is damaged (%.80r); a new one begins", kept)
+            logger.warning("the saved ledger is damaged (%.80r), so a new one is started", kept)
         kept = {}
     donors = (PeerId(split_peer(address)[1]) for address in node_dir.bootstraps)
     config = replace(
@@ -117,5 +117,5 @@ def _restore_ledger(
     try:
         return Node(config, signer, random.Random(), now, chains, core, orders)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        logger.warning("the kept ledger is damaged (%r); a new one begins", error)
+        logger.warning("the saved ledger is damaged (%r), so a new one is started", error)
         return Node(config, signer, random.Random(), now, chains, orders=orders)

@@ -104,7 +104,7 @@ def remember_last_node(directory: Path) -> None:
         note.write_text(json.dumps({"directory": str(directory.resolve())}), encoding="utf-8")
     except OSError as error:
         raise UserError(
-            f"{note}: cannot be written: {error.strerror}; free or mend it, set XDG_DATA_HOME to "
+            f"{note}: cannot be written: {error.strerror}; make it writable, set XDG_DATA_HOME to "
             "another folder, or name a directory with --dir"
         ) from error
 

@@ -64,7 +64,7 @@ def disk_access(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        advice = "free some space" if error.errno in (ENOSPC, EDQUOT) else "see to the disk"
+        advice = "free some space" if error.errno in (ENOSPC, EDQUOT) else "check the disk"
         raise StoreError(
             f"Cannot use {path}: {error.strerror or error}. "
             f"What was there before is kept; {advice}."
@@ -163,7 +163,7 @@ def require_free_directory(directory: Path) -> None:
     """Raises UserError unless `directory` has a name, and is missing or empty."""
     if not directory.name:
         raise UserError(
-            f"{directory} would be replaced under your feet; name a new directory, for example "
+            f"{directory} cannot be replaced by the export; name a new directory, for example "
             f"{directory / 'model'}"
         )
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):

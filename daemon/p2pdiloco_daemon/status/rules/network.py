@@ -26,7 +26,7 @@ def connection(facts: Facts) -> Finding | None:
             Cause.NETWORK_DOWN,
             "This node's network process is down.",
             f"{facts.network_problem.rstrip('.')}.",
-            "If this keeps happening, see what stops or ends p2pd on this machine.",
+            "If this keeps happening, find out what stops the program p2pd on this machine.",
         )
     if facts.hears_anybody or facts.is_receiving or not facts.refusal:
         return None

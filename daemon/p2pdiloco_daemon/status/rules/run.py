@@ -67,7 +67,7 @@ def not_learning(facts: Facts) -> Finding | None:
         advice = "The members' logs have its errors."
     elif (last.alike_share or 0) < 1:
         why = "The learners drop their episodes as too old, or their gradients are not finite."
-        advice = "The members' pages tell which."
+        advice = "The members' status pages show which of the two it is."
     elif cut > 0.5:
         why = f"A limit cuts off {cut:.0%} of the answers, and a group's rewards are all equal."
         advice = (

@@ -106,7 +106,8 @@ class Supervisor(ABC, Generic[C, M]):
         """
         self._stopping.set()
         try:
-            if child := self._child:
+            child = self._child
+            if child:
                 child.send(self.goodbye)
                 await child.end(asked_s=self.asked_s if child.is_ready else 0.0)
             await self._ended.wait()
