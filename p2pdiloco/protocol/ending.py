@@ -16,6 +16,8 @@ from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
 from p2pdiloco.protocol.finality import is_final_model
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.partners import Partners
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat
@@ -187,20 +189,22 @@ class Ending:
         heads = self.node.heads
         compared = self._heartbeats_to_compare()
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
-        agreeing = [h for h in compared if h.is_drained and h.heads == heads]
+        agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
         if agreeing:
             node.end.agreed = [head.digest for head in heads]
-        if not all(map(node.shares_machine, agreeing)):
+        if not all(map(node.shares_machine, agreeing.values())):
             node.end.confirmed = node.end.agreed
         self.awaited = []
         if node.config.is_observer:
             # A member that has no learner to check our model is itself waiting for our seal.
-            compared = [h for h in compared if h.ready or h.is_drained or not h.is_checking]
-        num_unheard = 0 if node.end.sealed_by else self._num_unheard()
-        behind = len(compared) - len(agreeing) + num_unheard
+            compared = [(m, h) for m, h in compared if h.ready or h.is_drained or not h.is_checking]
+        behind = [member for member, _ in compared if member.peer not in agreeing]
+        if not node.end.sealed_by:
+            behind += self._unheard()
         if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
             self._agreed_at = None
-            self.explanation = f"waiting for {behind} of the other nodes to confirm this model"
+            names = name_list([self._name_of(member) for member in behind])
+            self.explanation = f"waiting for {names} to confirm this model"
         elif self._may_await_partners() and self.missing:
             self._await_partners()
         elif not self.is_final and node.now < self._drained_at + ALONE_S * node.membership.slowness:
@@ -237,6 +241,11 @@ class Ending:
             self.node.note(sentence)
         self.explanation = sentence
 
+    def _name_of(self, member: Member) -> str:
+        if member.peer in self.node.config.genesis_donors[:1]:
+            return "the bootstrap peer"
+        return name_and_id(member.peer, member.name)
+
     def _missing_names(self) -> str:
         return name_list(self.partners.names(self.missing))
 
@@ -262,23 +271,23 @@ class Ending:
         if self.node.config.is_observer and self.is_final:
             self.node.end.sealed_by = self.node.me
 
-    def _heartbeats_to_compare(self) -> list[Heartbeat]:
-        """Returns the heartbeats of the recently heard members with which we compare our model.
+    def _heartbeats_to_compare(self) -> list[tuple[Member, Heartbeat]]:
+        """Returns the recently heard members with which we compare our model, and their heartbeats.
 
         A member that leaves is not replaced by another, because in a large swarm the older
         heartbeats are stale.
         """
         node = self.node
         return [
-            member.heartbeat
+            (member, member.heartbeat)
             for member in node.membership.last_heard(WITNESSES_MAX)
             if member.heartbeat
             and member.alive(node.now - ABSENT_S)
             and member.peer not in node.faulty
         ]
 
-    def _num_unheard(self) -> int:
-        """Counts the members that were just discovered, which may hold a newer model."""
+    def _unheard(self) -> list[Member]:
+        """Returns the members that were just discovered, which may hold a newer model."""
         node = self.node
         unheard = (m for m in node.membership.members.values() if not m.incarnation)
-        return sum(node.now < m.since + ABSENT_S and not m.left for m in unheard)
+        return [m for m in unheard if node.now < m.since + ABSENT_S and not m.left]

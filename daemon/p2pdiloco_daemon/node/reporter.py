@@ -244,7 +244,7 @@ class Reporter:
             # last status that it got.
             condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
             is_settled=self.node.is_settled and not state.is_ending,
-            ending=self.node.ending.explanation if state.is_ending else "",
+            ending=self.with_names(self.node.ending.explanation) if state.is_ending else "",
             is_unconfirmed=self.node.ending.is_finished and not self.node.ending.is_final,
             only_serves=learner is None and not state.config.is_observer,
             awaited=state.awaited,

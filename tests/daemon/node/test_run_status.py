@@ -23,6 +23,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.end_stages import EndStage
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import RunSpec
@@ -150,6 +151,18 @@ def test_a_node_that_only_serves_does_not_claim_that_nothing_was_merged() -> Non
     run.reporter.learner = None
     assert "\nmerges  " not in run.text() and "none yet" not in run.text()
     assert "1,000 of 4,000 tokens merged" in run.text()
+
+
+def test_a_serving_node_names_an_awaited_member_that_it_has_not_heard_since_its_restart() -> None:
+    peer = PeerId("3fKq9xZa")
+    run = Reported(end_tokens=4000)
+    run.reporter.learner = None
+    run.reporter.storage.member_names = {peer: "kitchen"}
+    run.do(events.PeersFound((peer,)))
+    run.order(Finish())
+    run.wait(5.0)
+    run.reporter.measure()
+    assert "kitchen (3fKq9xZa)" in run.reporter.status().sentence
 
 
 def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:

@@ -58,6 +58,17 @@ def test_so_is_one_that_was_discovered_and_never_heard() -> None:
     assert ABSENT_S < finishes_after_s(script, bert=DONE) < ABSENT_S + 15
 
 
+def test_the_nodes_that_are_waited_for_are_named() -> None:
+    script = ending(B, C)
+    for _ in range(3):
+        script.wait(1.0)
+        script.beat(B, **DONE)
+        script.beat(C, name="kitchen", is_ending=True)
+        script.beat(BOOT, is_observer=True, is_ending=True)
+    awaited = "kitchen (cleo) and the bootstrap peer"
+    assert script.node.ending.explanation == f"waiting for {awaited} to confirm this model"
+
+
 def test_a_node_alone_says_that_nobody_confirmed_its_model() -> None:
     script = ending()
     assert finishes_after_s(script) > ALONE_S
