@@ -46,6 +46,6 @@ class Control:
     traffic_bytes: Annotated[
         int, Metric("period_traffic_bytes", "Bytes sent and received in the limit's period.")
     ] = 0
-    """The traffic in the period of the traffic limit, or today's if there is no limit."""
+    """Without a traffic limit, the period is today."""
     problem: str | None = None
     """Why the pause, the limits or the traffic count could not be saved."""

@@ -9,7 +9,7 @@ JUMPS_KEPT_MIN = 16
 """If merges are rare, the window is extended until it holds this many jumps."""
 JUMPS_KEPT_MAX = 1024
 JUMPS_NEEDED = 3
-"""The number of jumps from which on a rate is given."""
+"""The fewest jumps from which a rate is computed."""
 STALL_S = 60.0
 STALL_GAPS = 3
 """Merging counts as stalled after both `STALL_S` and this many times its longest recent gap."""

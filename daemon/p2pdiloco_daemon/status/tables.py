@@ -119,9 +119,9 @@ class NextSync:
     steps: int
     """The inner steps since the fragment was last received."""
     opens: int
-    """The number of steps from which on the fragment may be merged."""
+    """The number of steps after which the fragment may be merged."""
     closes: int
-    """The number of steps from which on the merge can no longer be deferred."""
+    """The number of steps after which the merge can no longer be deferred."""
     asks_for_time: bool
     """Whether this node asks the synchronizer to defer the merge."""
     reason: str

@@ -179,7 +179,7 @@ class Traffic:
     upload_limit_bytes_per_s: Annotated[
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
-    """The limit that keeps messages from queueing behind payloads. It is None until the link has
+    """It keeps messages from queueing behind payloads. It is None until the link has
     been saturated once."""
     upload_capacity_bytes_per_s: float | None = None
     """The uplink's measured capacity, or its share of a relay's; only in an adaptive run."""
@@ -249,8 +249,8 @@ class Checkpoint:
         Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
         Figure("Written in 24 h", "bytes", warn_above="budget_bytes_per_day", optional=True),
     ] = None
-    """The kernel's count for all of the node's processes. It covers less than 24 hours if the node
-    is younger than that, and exists only on Linux."""
+    """This is the kernel's count for all of the node's processes. It covers less than 24 hours if
+    the node is younger than that, and exists only on Linux."""
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
@@ -287,7 +287,7 @@ class Disagreement:
             unless="overview",
         ),
     ] = None
-    """The distance between the predictions on a fixed probe. It rises before the loss spikes."""
+    """It compares the predictions on a fixed probe, and rises before the loss spikes."""
     parameters: Annotated[
         float | None, Metric("parameter_disagreement", "Euclidean distance before the last mix.")
     ] = None

@@ -267,7 +267,7 @@ class Overview:
         Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
         Figure("Target tokens per second", note="of all members"),
     ] = None
-    """The speed in the tokens that the run counts. In chats, only answers count."""
+    """It covers only the tokens that the run counts, which in chats are the answers."""
     speed_up: Annotated[
         float | None,
         Figure("Speed-up", "times", "headline", "expected, over the fastest", optional=True),

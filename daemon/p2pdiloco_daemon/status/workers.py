@@ -70,14 +70,13 @@ class Learner:
             unless="learning",
         ),
     ] = None
-    """The speed in all tokens, prompts included, as estimated from `tokens_per_s`. An RL run has
-    none."""
+    """It is estimated from `tokens_per_s`. An RL run has none."""
     tokens_per_s: Annotated[
         float | None,
         Metric("tokens_per_second", "Tokens trained on per second."),
         Figure("Target tokens per second", note="{step_s:duration} per step", optional=True),
     ] = None
-    """The speed in the tokens that the run counts. In chats, only answers count."""
+    """It covers only the tokens that the run counts, which in chats are the answers."""
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
     loss: Annotated[
         float | None,

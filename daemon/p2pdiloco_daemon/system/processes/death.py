@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 
 CRASH_LOOP_DEATHS = 3
-"""The number of consecutive deaths from which on the description calls them a crash loop."""
+"""After this many consecutive deaths, the description calls them a crash loop."""
 
 OUT_OF_MEMORY_CODE = 75
 """The exit code of a child that has run out of memory, and must be restarted to use less."""
