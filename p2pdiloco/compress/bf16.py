@@ -34,7 +34,7 @@ BF16 = Bf16()
 
 
 def widen(halves: npt.NDArray[np.uint16]) -> Vector:
-    """bf16 to float32, exact."""
+    """Converts bf16 bit patterns to float32, which is exact."""
     return (halves.astype(np.uint32) << 16).view(np.float32)
 
 

@@ -15,8 +15,8 @@ from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
 from p2pdiloco.errors import PayloadError
 
 _SMALLEST_SCALE = 0x0080
-"""The bits of 2**-126, the smallest normal bf16. A smaller scale becomes zero, so that no product
-is subnormal and machines that flush those to zero agree."""
+"""The bit pattern of 2**-126, the smallest normal bf16. A smaller scale becomes zero, so that no
+product is subnormal. Machines that flush subnormal numbers to zero then agree with the others."""
 
 _SCALE_LIMIT = 0x7B80
 """The bits of 2**120, below which no product overflows. Negative scales and NaN lie above it."""
@@ -33,7 +33,8 @@ class BlockInt:
 
     block: int
     largest: int
-    """127 takes a byte per value; 7 takes a nibble that holds q + 8, the low nibble first."""
+    """The largest integer. With 127, each value takes a byte. With 7, each value q is stored as q +
+    8 in a nibble, the low nibble first."""
     code: int = field(default=255, compare=False)
     is_coarse: bool = field(default=False, compare=False)
 
@@ -75,7 +76,7 @@ def _join_nibbles(integers: npt.NDArray[np.int8]) -> Bytes:
 
 
 def _scales(blocks: Vector, largest: int) -> npt.NDArray[np.uint16]:
-    """max|x| / largest per block, as bf16 rounded up."""
+    """Returns max|x| / largest for each block, as bf16 rounded up."""
     extremes = np.maximum(blocks.max(axis=1), -blocks.min(axis=1))
     check_finite(extremes)
     scales = np.abs(extremes) / np.float32(largest)  # abs turns -0 into 0

@@ -21,20 +21,21 @@ from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE, Entries, bytes_pe
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
-"""A multiple of every block size: 512 KiB of float32, chosen by benchmarks/network/codec.py."""
+"""The number of values in a piece, which is a multiple of every block size. A piece is 512 KiB of
+float32, a size that was chosen with benchmarks/network/codec.py."""
 
 _MAGIC = b"PDG1"
 _HEADER = struct.Struct("<4sB3xQ")
 _LENGTH = struct.Struct("<I")
 _ZSTD_LEVEL = 1
-"""Higher levels find no more in quantized gradients."""
+"""Higher levels do not compress quantized gradients any further."""
 
 
 def encode(values: Vector, wire: WireFormat, density: float | None = None) -> bytes:
-    """A flat float32 vector as wire bytes; PayloadError if a value is not finite.
+    """Encodes a flat float32 vector. Raises PayloadError if a value is not finite.
 
-    `density` is the share of the values that `sparse` keeps, from 1/256 to 1/2 and 1/32 by default.
-    Other codecs ignore it, and no decoder needs it.
+    `density` is the share of the values that the codec `sparse` keeps. It ranges from 1/256 to 1/2,
+    and defaults to 1/32. Other codecs ignore the density, and no decoder needs it.
     """
     return encode_parts([values], values.size, wire, density)
 
@@ -42,7 +43,7 @@ def encode(values: Vector, wire: WireFormat, density: float | None = None) -> by
 def encode_parts(
     parts: Iterable[Vector], num_values: int, wire: WireFormat, density: float | None = None
 ) -> bytes:
-    """`encode` of the concatenation of `parts`, which is never in memory as a whole."""
+    """Encodes the concatenation of `parts`, without ever holding all of it in memory."""
     quantizer, pieces = QUANTIZERS[wire], _as_pieces(parts, num_values)
     if is_sparse(wire) and density is not None:
         return payload_of((SPARSE.pack(piece, density) for piece in pieces), num_values, wire)
@@ -61,17 +62,20 @@ def payload_of(packed_pieces: Iterable[Bytes], num_values: int, wire: WireFormat
 
 
 def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat) -> Vector:
-    """The float32[num_values] that `payload` holds in the format `wire`.
+    """Decodes a payload of the codec `wire` into float32[num_values].
 
-    Raises PayloadError if it holds anything else: another format or number of values, a damaged or
-    oversized frame, bytes left over, numbers that are not finite.
+    Raises PayloadError for another codec or number of values, a damaged or oversized frame,
+    trailing bytes, and numbers that are not finite.
     """
     return EncodedVector(payload, num_values, wire)[:]
 
 
 class EncodedVector:
-    """A payload that is decoded as it is sliced. It raises what `decode` does: for the layout at
-    once, for the content of a piece when that is read."""
+    """A payload that is decoded lazily, as it is sliced.
+
+    It raises the same errors as `decode`. The layout is checked on construction, and the content of
+    a piece when that piece is read.
+    """
 
     def __init__(
         self, payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat
@@ -96,11 +100,11 @@ class EncodedVector:
         return values
 
     def pieces(self) -> Iterator[Vector]:
-        """All values, `PIECE_VALUES` at a time; the caller must not change them."""
+        """Yields all values, `PIECE_VALUES` at a time. The caller must not change them."""
         return map(self._piece, range(len(self._frames)))
 
     def sent_values(self) -> Iterator[Vector]:
-        """`pieces` without the zeros that a sparse payload leaves out: enough for a norm."""
+        """Yields the pieces without the zeros that a sparse payload omits, as a norm needs them."""
         if not self.is_sparse:
             return self.pieces()
         return (self.entries(index).values for index in range(len(self._frames)))
@@ -116,7 +120,7 @@ class EncodedVector:
         return self._last[1]
 
     def _packed(self, index: int) -> tuple[Bytes, int]:
-        """A piece's packed bytes and its number of values."""
+        """Returns a piece's packed bytes and its number of values."""
         size = min(PIECE_VALUES, self.shape[0] - index * PIECE_VALUES)
         num_bytes = self._quantizer.packed_bytes(size)
         packed = _decompress(self._decompressor, self._frames[index], num_bytes, self.is_sparse)
@@ -124,18 +128,22 @@ class EncodedVector:
 
 
 def is_sparse(wire: WireFormat) -> bool:
-    """Whether the codec sends only a share of the values, its density."""
+    """Returns whether the codec sends only a share of the values. That share is the density."""
     return QUANTIZERS[wire] is SPARSE
 
 
 def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireFormat]) -> WireFormat:
-    """Returns the format that the header names, or else the first, whose decoder will refuse it."""
+    """Returns the codec among `wires` that the payload's header names.
+
+    If the header names none of them, the first is returned, and its decoder will refuse the
+    payload.
+    """
     named = bytes(payload[: len(_MAGIC) + 1])
     return next((w for w in wires if named == _MAGIC + bytes([QUANTIZERS[w].code])), wires[0])
 
 
 def expected_bytes(num_values: int, wire: WireFormat, density: float | None = None) -> int:
-    """Estimates the size of a payload, for planning. That of a dense one is its upper bound."""
+    """Estimates the size of a payload, for planning. For a dense codec this is the upper bound."""
     if not is_sparse(wire):
         return max_encoded_bytes(num_values, wire)
     return _HEADER.size + round(num_values * bytes_per_value(density or DENSITY_DEFAULT))
@@ -150,7 +158,7 @@ def max_encoded_bytes(num_values: int, wire: WireFormat) -> int:
 
 
 def _max_piece_bytes(quantizer: Quantizer, num_values: int) -> int:
-    """ZSTD_COMPRESSBOUND of the packed piece, and its length field."""
+    """Returns the ZSTD_COMPRESSBOUND of a packed piece, plus the size of its length field."""
     packed = quantizer.packed_bytes(num_values)
     margin = max(0, ((128 << 10) - packed) >> 11)
     return _LENGTH.size + packed + (packed >> 8) + margin
@@ -210,7 +218,11 @@ def _frame_at(view: memoryview, position: int) -> memoryview:
 def _decompress(
     decompressor: zstandard.ZstdDecompressor, frame: memoryview, num_bytes: int, may_be_less: bool
 ) -> bytes:
-    """The frame's content, which must announce `num_bytes` before anything is allocated."""
+    """Returns the content of a frame, after checking the size that the frame announces.
+
+    That size must be `num_bytes`, or at most that if `may_be_less`. Nothing is allocated before the
+    check.
+    """
     try:
         announced = zstandard.frame_content_size(frame)
         if may_be_less and 0 < announced < num_bytes:

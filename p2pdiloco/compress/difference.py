@@ -24,13 +24,16 @@ trained."""
 
 
 class Sent:
-    """The copies of our vector that a partner may hold: common, last acknowledged and last sent."""
+    """Tracks the copies of our vector that a partner may hold.
+
+    They are the vector that everybody has, the last one acknowledged, and the last one sent.
+    """
 
     def __init__(self, common: Vector) -> None:
         self._copies: dict[int | None, Vector] = {None: common}
 
     def knows(self, number: int | None) -> bool:
-        """Whether the partner may hold our vector of that round."""
+        """Returns whether we still have the copy of round `number`, or the common one for None."""
         return number in self._copies
 
     def encode(
@@ -58,5 +61,5 @@ class Sent:
 def decode_difference(
     payload: bytes | bytearray | memoryview, base: Vector, wire: WireFormat
 ) -> Vector:
-    """The partner's vector, f32 [n], given what we hold of it; PayloadError as `codec.decode`."""
+    """Returns the partner's vector, given our copy `base`. Raises as `codec.decode` does."""
     return base + decode(payload, base.size, wire)

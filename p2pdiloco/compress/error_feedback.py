@@ -21,13 +21,13 @@ from p2pdiloco.compress.quantize import Vector
 
 
 def candidate_of(error: Vector, delta: Vector, decay: float) -> Vector:
-    """The vector to encode, given the outer gradient `delta`."""
+    """Returns the vector to encode: the outer gradient `delta` plus the decayed error."""
     candidate = error * np.float32(decay)
     candidate += delta
     return candidate
 
 
 def error_after(candidate: Vector, sent: Vector, merged: Vector) -> Vector:
-    """The new error, given our decoded contribution and the decoded merge that took it."""
+    """Returns the new error buffer, given our decoded contribution and the merge that used it."""
     error: Vector = candidate - sent * (merged != 0)
     return error

@@ -24,16 +24,16 @@ class Quantizer(Protocol):
     code: int
     """The byte that identifies the codec in a payload's header."""
     is_coarse: bool
-    """Whether it is too lossy for whole parameters, which gossip then sends as int8."""
+    """Whether the codec is too lossy for whole parameters. Gossip then sends them as int8."""
 
     def packed_bytes(self, num_values: int) -> int:
-        """Size of that many packed values. Only for `sparse` is it an upper bound."""
+        """Returns the packed size of `num_values` values. For `sparse` this is an upper bound."""
 
     def pack(self, values: Vector) -> Bytes:
-        """uint8[packed_bytes]; PayloadError if a value is not finite."""
+        """Packs the values as uint8[packed_bytes]. Raises PayloadError if one is not finite."""
 
     def unpack(self, packed: Bytes, num_values: int) -> Vector:
-        """float32[num_values]; PayloadError if one would not be finite."""
+        """Returns float32[num_values]. Raises PayloadError if a value would not be finite."""
 
 
 QUANTIZERS: Mapping[WireFormat, Quantizer] = CODECS
@@ -45,6 +45,7 @@ def to_planes(raw: Bytes, width: int) -> Bytes:
 
 
 def from_planes(planes: Bytes, width: int) -> Bytes:
+    """Reverses `to_planes`."""
     return np.ascontiguousarray(planes.reshape(width, -1).T).reshape(-1)
 
 

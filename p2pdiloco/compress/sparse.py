@@ -24,6 +24,7 @@ from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
 from p2pdiloco.errors import PayloadError
 
 CHUNK_VALUES = 4096
+"""The top-k selection and the two magnitudes apply to chunks of this many values."""
 DENSITY_MIN, DENSITY_DEFAULT, DENSITY_MAX = 1 / 256, 1 / 32, 1 / 2
 
 Positions: TypeAlias = npt.NDArray[np.intp]
@@ -61,7 +62,8 @@ class Sparse:
     def pack(
         self, values: Vector, density: float = DENSITY_DEFAULT, priority: Vector | None = None
     ) -> Bytes:
-        """Packs the values of largest magnitude, or those where `priority` has it."""
+        """Packs the values of largest magnitude, or those where `priority` is largest
+        in magnitude."""
         if not DENSITY_MIN <= density <= DENSITY_MAX:
             raise ValueError(f"expected a density from 1/256 to 1/2, got {density}")
         chosen = _largest(values if priority is None else priority, density)
@@ -78,7 +80,7 @@ class Sparse:
         return values
 
     def entries(self, packed: Bytes, num_values: int) -> Entries:
-        """`unpack` without the zeros."""
+        """Works like `unpack`, but returns only the values that were sent, with their positions."""
         start = _level_bytes(num_values)
         if packed.size < start:
             raise PayloadError(f"a sparse piece of {packed.size} bytes; its levels take {start}")
@@ -110,7 +112,7 @@ def _level_bytes(num_values: int) -> int:
 
 
 def _largest(values: Vector, density: float) -> list[Positions]:
-    """The positions to keep, [chunks, k]: one array for the whole chunks and one for the tail."""
+    """Returns the positions to keep, as [chunks, k] arrays for the whole chunks and the tail."""
     tail = values.size - values.size % CHUNK_VALUES
     blocks = [(0, values[:tail].reshape(-1, CHUNK_VALUES)), (tail, values[None, tail:])]
     return [
@@ -121,10 +123,11 @@ def _largest(values: Vector, density: float) -> list[Positions]:
 
 
 def _largest_columns(chunks: Vector, density: float) -> npt.NDArray[np.int32]:
-    """The columns of each row's largest magnitudes, in rising order. NaN counts as largest.
+    """Returns the columns of each row's largest magnitudes, in rising order. NaN counts as largest.
 
-    A key is a magnitude whose last 12 bits name its column, so magnitudes within 0.05 % may tie.
-    This spares the slow `argpartition`, and the runs of equal keys that slow down `partition`.
+    Each key is a magnitude whose last 12 bits are replaced by a code for its column, so magnitudes
+    within 0.05 % may tie. This avoids the slow `argpartition`, and also the runs of equal keys that
+    slow down `partition`.
     """
     width = chunks.shape[1]
     first = width - _num_kept(width, density)
@@ -135,7 +138,7 @@ def _largest_columns(chunks: Vector, density: float) -> npt.NDArray[np.int32]:
 
 
 def _quantize(values: Vector, positions: Positions) -> tuple[_Halves, Positions, Bytes]:
-    """The levels of these chunks, and the positions and 2-bit codes of what is not zero."""
+    """Returns the levels of these chunks, and the positions and 2-bit codes of nonzero values."""
     kept = values.take(positions)
     check_finite(kept)
     magnitudes = np.abs(kept)
@@ -148,10 +151,10 @@ def _quantize(values: Vector, positions: Positions) -> tuple[_Halves, Positions,
 
 
 def _fit_levels(magnitudes: Vector) -> tuple[_Halves, Vector]:
-    """For each row, the two levels of least squared error and the first magnitude of the high one.
+    """Returns each row's two levels of least squared error, and its smallest high-level magnitude.
 
-    Every split of the sorted magnitudes is tried, zeros left out. A few outliers, such as a small
-    tensor of another scale, thus get a level of their own.
+    Every split of the sorted nonzero magnitudes is tried. A few outliers, such as a small tensor of
+    another scale, therefore get a level of their own.
     """
     falling = np.sort(magnitudes, axis=1)[:, ::-1]
     sum_high = falling.astype(np.float64).cumsum(axis=1)

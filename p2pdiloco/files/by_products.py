@@ -1,4 +1,4 @@
-"""Finds what lies among training data and is none: models, trainers' output and test splits."""
+"""Finds files in a data folder that are not training data: models, logs and test splits."""
 
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -13,6 +13,7 @@ LOG = "a log or a trainer's output; name it to train on it"
 TEST = "named like test data; name it to train on it, or hold it out with --eval-data"
 WORKBOOK = "a workbook among other data, which may be its export; name it to train on it"
 MAY_BE_DATA = (LOG, TEST, WORKBOOK)
+"""The reasons that apply to files which the user may have meant as training data after all."""
 
 _MARKS_A_MODEL = re.compile(
     r".*\.(safetensors|gguf)|(pytorch|adapter)_model.*\.bin|modelfile|training_args\.bin"
@@ -38,9 +39,11 @@ _EVALUATION = re.compile(
 def by_products(
     files: Sequence[PurePath], names_in: Callable[[PurePath], Iterable[str]], split: str
 ) -> dict[PurePath, tuple[str, PurePath]]:
-    """Returns the files to leave out, each with the cause and with its folder or itself, whichever
-    has the telling name. The folders that all files share do not count, and logs, test splits and
-    workbooks are data if there is no other."""
+    """Maps each file to leave out to the reason, and to the file or folder whose name shows it.
+
+    The names of the folders that contain all the files are ignored. Logs, test splits and workbooks
+    are kept if there is no other data. `names_in` lists the names in a folder.
+    """
     levels = zip(*(file.parts[:-1] for file in files), strict=False)
     depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
     below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
@@ -56,7 +59,8 @@ def by_products(
         return bool(_LOG.fullmatch(place.name.lower()))
 
     def is_test(place: PurePath, file: PurePath) -> bool:
-        """Prose, such as "blood test.txt", is a split only beside one for training."""
+        """Detects a test split. Prose such as "blood test.txt" counts only beside a
+        training split."""
         is_split = split == "train" and (has_training or bool(TABLE_ENDINGS & {*file.suffixes}))
         inner = "/".join(file.parts[len(place.parts) - 1 :]).lower()
         return is_split and is_for_evaluation(place.name) and not _TRAINING.search(inner)
@@ -76,5 +80,6 @@ def by_products(
 
 
 def is_for_evaluation(name: str) -> bool:
+    """Returns whether a name suggests evaluation data, as `test.jsonl` and `myDevSet` do."""
     words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
     return not name.endswith(".py") and any(_EVALUATION.search(n.lower()) for n in (name, words))

@@ -1,7 +1,8 @@
 """Recognizes the Unicode encodings from the first bytes of a file."""
 
 _WIDE = {"UTF-32-LE": (4, 2), "UTF-32-BE": (4, 1), "UTF-16-LE": (2, 1), "UTF-16-BE": (2, 0)}
-"""The bytes per code unit, and which of them is zero in a Latin letter, blank or line end."""
+"""For each wide encoding: the bytes per code unit, and the index of a byte that is zero in every
+Latin letter, space and line end."""
 
 
 def unicode_encoding(head: bytes) -> str | None:

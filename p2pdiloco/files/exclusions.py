@@ -25,6 +25,7 @@ TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arr
 
 
 def is_hidden(name: str) -> bool:
+    """Returns whether the name is that of a hidden, backup or system file."""
     return name.startswith((".", "~$")) or name.endswith("~") or name.lower() in _SYSTEM
 
 
@@ -45,9 +46,9 @@ def private_text(head: str) -> str | None:
 
 
 def metadata_names(names: Iterable[str]) -> dict[str, str]:
-    """Returns the names among a folder's files that describe the data, each with the cause.
+    """Returns the names in a folder that only describe the data, each with the reason to skip it.
 
-    A README is data only in a collection of Markdown without tables.
+    A README counts as data only in a folder of Markdown files without tables.
     """
     names = set(names)
     found = {name for name in names if _METADATA.fullmatch(name.lower())}

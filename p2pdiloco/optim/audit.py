@@ -1,9 +1,9 @@
 """Audits a robust merge by recomputing it from its signed contributions.
 
-A merge is numpy alone. Its vectors take elementwise IEEE operations in a fixed order, so only its
-float64 norms can differ between machines, in their last bits. Those reach the vectors as float32
-factors, which hides all but about one difference in 10^8. Values are compared as decoded, since
-versions of zstd pack them differently.
+A merge uses only numpy. Its vectors go through elementwise IEEE operations in a fixed order, so
+only the float64 norms can differ between machines, in their last bits. The norms reach the vectors
+as float32 factors, and that rounding hides all but about one difference in 10^8. The audit compares
+decoded values and not bytes, because versions of zstd compress the same values differently.
 """
 
 import math
@@ -35,9 +35,11 @@ def flaw_of_merge(
     density: float,
     input_wires: Sequence[WireFormat] = (),
 ) -> str | None:
-    """Returns what is false about a merge, or None. `inputs` are the payloads of the record's
-    contributors, in its order, in the merge's `wire` or one of `input_wires`. The caller has
-    checked all digests. The result does not depend on the state, so any node can audit any version.
+    """Returns the reason why a merge is false, or None if the merge is correct.
+
+    `inputs` are the payloads of the record's contributors, in the record's order. Each is encoded
+    with the merge's codec `wire` or with one of `input_wires`. The caller must have checked all
+    digests. The result does not depend on the fragment's state, so any node can audit any version.
     """
     parts = record.contributors
     try:

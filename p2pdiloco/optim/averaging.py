@@ -18,17 +18,21 @@ GROWTH = 1.01
 """A sample is due when the progress has grown by this factor. Closer models differ too little to
 be worth a write."""
 VERSIONS_APART_MAX = RECORDS_KEPT // 2
-"""It is also due after this many merges, so that the records still reach back to the last one."""
+"""A sample is also due after this many merges, so that the merge records that a node keeps still
+reach back to the previous sample."""
 
 
 def is_averaged(spec: RunSpec) -> bool:
-    """Whether the run keeps an average while it has no end."""
+    """Returns whether the run keeps a running average for as long as it has no planned end."""
     return spec.inner.schedule == "linear" and spec.traits.is_steered
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A state of one fragment, and the newest `records` that lead to it. Gossip has none."""
+    """A state of one fragment, and the newest merge `records` that lead to that state.
+
+    A gossip run has no records.
+    """
 
     version: int
     digest: str
@@ -36,11 +40,15 @@ class Position:
 
     @property
     def progress(self) -> int:
-        """The merged tokens, or without records the rounds."""
+        """The number of merged tokens, or the number of rounds if there are no records."""
         return self.records[-1].tokens_total if self.records else self.version
 
     def descends_from(self, version: int, digest: str) -> bool:
-        """False after a rollback or a change of lineage, and if the records do not reach back."""
+        """Returns whether this state is the given state or a descendant of it.
+
+        The answer is False after a rollback or a change of lineage, and also if the records do not
+        reach back to `version`.
+        """
         if version >= self.version:
             return (version, digest) == (self.version, self.digest)
         known = ((record.version, record.state_digest) for record in self.records)
@@ -49,28 +57,31 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Average:
-    """The composition of one fragment's average. The first three fields name its last sample."""
+    """Describes one fragment's running average. The first three fields identify its last sample."""
 
     version: int
     digest: str
     progress: int
     num_samples: int = 1
     weight: float = 1 - GROWTH**-POWER
-    """The share of all weight that its samples stand for: 1 if the whole run was followed."""
+    """The share of the total weight that the samples cover. It is 1 if they span the whole run."""
 
     @classmethod
     def of(cls, position: Position) -> Self:
+        """Starts an average whose only sample is the state at `position`."""
         return cls(position.version, position.digest, position.progress)
 
     def leads_to(self, position: Position) -> bool:
+        """Returns whether the state at `position` descends from the last sample."""
         return position.descends_from(self.version, self.digest)
 
     def is_due(self, position: Position) -> bool:
+        """Returns whether the state at `position` should be sampled."""
         is_far = position.version >= self.version + VERSIONS_APART_MAX
         return is_far or position.progress >= GROWTH * self.progress or not self.leads_to(position)
 
     def followed_by(self, position: Position) -> tuple["Average", float]:
-        """Returns the next average, and the share in it of the state at `position`."""
+        """Returns the average with the state at `position` added, and that state's share in it."""
         if not self.leads_to(position):
             return Average.of(position), 1.0
         if position.progress <= self.progress:

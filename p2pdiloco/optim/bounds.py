@@ -1,8 +1,10 @@
-"""Bounds each contribution's norm and claimed work by those of the others.
+"""Bounds each contribution's norm and claimed work by comparing it with the other contributions.
 
-An outer gradient grows at most in proportion to its steps, and about as their square root at least.
-So steps justify length, and length justifies steps. The result is continuous in positive norms.
-All keys of a member have one voice in the medians.
+The norm of an outer gradient grows at most in proportion to its steps, and at least about as their
+square root. So many steps justify a large norm, and a large norm justifies many steps. The bounds
+are continuous functions of the norms, as long as those are positive.
+
+The comparisons use medians, in which all keys of one member together count once, as one *voice*.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -16,19 +18,24 @@ from p2pdiloco.optim.merge import norm_of_parts, token_weight
 from p2pdiloco.planning.scaling import Counters
 
 OTHERS_MIN = 2
-"""The fewest other contributions to compare with: of only two, nobody can tell which is wrong."""
+"""The fewest other voices that a comparison needs. If there are only two contributions, nobody can
+tell which of them is wrong."""
 LENGTH_SLACK, STEPS_SLACK = 2.0, 3.0
 DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
 
 
 class Claim(Counters, Protocol):
+    """The steps and tokens that a contribution claims, and the member that it comes from."""
+
     @property
     def member(self) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
+    """The norm of a contribution, and the share of its values that were sent."""
+
     norm: float
     density: float = 1.0
 
@@ -40,7 +47,7 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """The factor for a contribution's values, its weight, and the tokens that count."""
+    """How a contribution enters the merge: its scale factor, its weight and its counted tokens."""
 
     scale: float
     weight: float
@@ -49,8 +56,12 @@ class Bound:
 
 @dataclass(frozen=True, slots=True)
 class Excess:
-    """Ratios to the median other: of length beyond what the steps explain, of steps beyond what
-    the length explains, and of the length as it is."""
+    """How far a contribution exceeds the median of the others, as three ratios.
+
+    `length` is the ratio of its length to the length that its steps explain. `steps` is the ratio
+    of its steps to the steps that its length explains. `plain_length` compares the lengths
+    directly.
+    """
 
     length: float = 1.0
     steps: float = 1.0
@@ -58,12 +69,13 @@ class Excess:
 
 
 def size_of(delta: EncodedVector) -> Size:
+    """Returns the norm and the density of an encoded contribution."""
     count = sum(each.size for each in delta.sent_values()) if delta.is_sparse else delta.shape[0]
     return Size(norm_of_parts(delta.sent_values()), max(DENSITY_MIN, count / delta.shape[0]))
 
 
 def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:
-    """Returns each contribution's bound, which leaves a plausible one exactly as it is."""
+    """Returns each contribution's bound. The bound of a plausible contribution changes nothing."""
     bounds = []
     for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
         excess = found or Excess()
@@ -75,8 +87,10 @@ def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:
 
 
 def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess | None]:
-    """Returns each contribution's excess, or None where there are too few others. A zero gradient
-    is no measure for anybody."""
+    """Returns each contribution's excess, or None if there are too few others to compare it with.
+
+    A zero gradient is never used as a reference.
+    """
     parts = [(max(1, each.steps), size.length) for each, size in zip(counters, sizes, strict=True)]
     measures = [j for j, (_, length) in enumerate(parts) if length > 0]
     return [
@@ -86,8 +100,11 @@ def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess
 
 
 def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[list[int]]:
-    """Returns the parts that one is compared with, as one list for each other member. If those are
-    too few, each other key of its own member is a voice. If these are too, there is none."""
+    """Returns the indices in `among` that contribution `index` is compared with, grouped in voices.
+
+    Normally each other member is one voice. If there are too few other members, each other key of
+    the contribution's own member is a voice. If those are too few as well, the result is empty.
+    """
     members: dict[int, list[int]] = {}
     for j in among:
         members.setdefault(parts[j].member, []).append(j)

@@ -17,7 +17,7 @@ NO_MOMENTUM: Vector = np.empty(0, np.float32)
 _MAGIC = b"PDS1"
 _MAGIC_NO_MOMENTUM = b"PDS2"
 _HEADER = struct.Struct("<4sIQQ")
-"""Magic, fragment, version, number of values; then anchor and momentum, float32 each."""
+"""The magic, fragment, version and number of values. The anchor and momentum follow as float32."""
 
 
 class StateDamagedError(P2PDilocoError):
@@ -33,20 +33,20 @@ class StateDamagedError(P2PDilocoError):
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """A fragment at a version; immutable, its arrays too."""
+    """A fragment at one version. The state and its arrays are immutable."""
 
     fragment: int
     version: int
-    """How many merges made it; 0 is genesis."""
+    """The number of merges that produced this state. Version 0 is the genesis."""
     anchor: Vector
     momentum: Vector
-    """Empty in a run that stores none."""
+    """The outer optimizer's state. It is empty in a run that stores no momentum."""
     digest: str
     """See `state_digest`."""
 
 
 def genesis(fragment: int, anchor: Vector, stores_momentum: bool = True) -> FragmentState:
-    """Version 0 of a fragment: the starting weights, and zero or no momentum. Copies `anchor`."""
+    """Returns version 0 of a fragment: a copy of the starting weights, and zero or no momentum."""
     momentum = np.zeros(anchor.size, np.float32) if stores_momentum else NO_MOMENTUM
     return make_state(fragment, 0, anchor.astype(np.float32), momentum)
 
@@ -68,8 +68,11 @@ def make_finite_state(
 
 
 def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) -> str:
-    """What a merge record and the run spec call the state's digest, in hex: blake2b-256, or for
-    the newer format without momentum SHA-256, which most CPUs compute in hardware."""
+    """Returns the state's digest in hex, as merge records and the run spec list it.
+
+    The hash is BLAKE2b-256. The newer format without momentum uses SHA-256, which most CPUs compute
+    in hardware.
+    """
     head = b"state" + struct.pack("<IQ", fragment, version)
     hasher = hashlib.blake2b(head, digest_size=32) if momentum.size else hashlib.sha256(head)
     for piece in chain(pieces(anchor), pieces(momentum)):
@@ -78,28 +81,28 @@ def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) 
 
 
 def verify_digest(state: FragmentState) -> None:
-    """StateDamagedError unless the arrays are those that were digested."""
+    """Raises StateDamagedError if the state's arrays no longer match its digest."""
     if state_digest(state.fragment, state.version, state.anchor, state.momentum) != state.digest:
         raise StateDamagedError(state)
 
 
 def payload_digest(payload: Buffer) -> str:
-    """What a merge record calls the digest of its payload: blake2b-256, hex."""
+    """Returns the digest that a merge record lists for its payload: BLAKE2b-256, in hex."""
     return hashlib.blake2b(payload, digest_size=32).hexdigest()
 
 
 def packed_state_bytes(num_values: int, stores_momentum: bool = True) -> int:
-    """The exact length of a packed state of that many values."""
+    """Returns the exact length in bytes of a packed state with `num_values` values."""
     return _HEADER.size + (8 if stores_momentum else 4) * num_values
 
 
 def num_packed_values(buffer: Buffer) -> int:
-    """The number of values that a packed state has room for."""
+    """Returns the number of values that a packed state has room for."""
     return max(0, len(buffer) - _HEADER.size) // (8 if _has_momentum(buffer) else 4)
 
 
 def state_parts(state: FragmentState) -> tuple[Buffer, ...]:
-    """The packed state as buffers to be written one after the other, without a copy."""
+    """Returns the packed state as buffers to write in order, without copying the arrays."""
     magic = _MAGIC if state.momentum.size else _MAGIC_NO_MOMENTUM
     header = _HEADER.pack(magic, state.fragment, state.version, state.anchor.size)
     return header, *(part.data.cast("B") for part in (state.anchor, state.momentum) if part.size)
@@ -111,9 +114,10 @@ def pack_state(state: FragmentState) -> bytes:
 
 
 def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) -> FragmentState:
-    """The state that `pack_state` packed; PayloadError unless it is exactly the one expected.
+    """Reverses `pack_state`. Raises PayloadError unless the result is exactly the expected state.
 
-    The state's arrays lie in `buffer`, which the caller gives away. Every size is checked first.
+    The state's arrays are views of `buffer`, so the caller must not change it afterwards. Every
+    size is checked before the values are read.
     """
     view = memoryview(buffer).cast("B")
     has_momentum = _has_momentum(view)  # the digest tells the two formats apart

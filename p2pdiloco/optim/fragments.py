@@ -31,7 +31,7 @@ class TensorSlot:
     offset: int
     """The index of its first element in the fragment vector."""
     is_embedding: bool
-    """Whether it has a row per token or position."""
+    """Whether the tensor has one row per token or position."""
     is_buffer: bool = False
 
     @property
@@ -47,7 +47,7 @@ class TensorSlot:
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """A set of whole tensors that is merged as one."""
+    """A set of whole tensors that are merged together."""
 
     index: int
     slots: tuple[TensorSlot, ...]
@@ -95,7 +95,10 @@ def plan_fragments(
 
 
 def fragments_of(spec: RunSpec) -> tuple[Fragment, ...]:
-    """The plan of a run, from the layout in its genesis; UserError as `plan_fragments`."""
+    """Returns a run's fragments, from the tensor layout in its genesis.
+
+    Raises UserError in the same cases as `plan_fragments`.
+    """
     assert spec.genesis, "a draft has no layout yet"
     tensors = spec.genesis.tensors
     shapes = {tensor.name: tensor.shape for tensor in tensors}
@@ -134,7 +137,7 @@ def _plan_with_buffers(
 def _balance(
     shapes: Mapping[str, tuple[int, ...]], names: Iterable[str], num_bins: int
 ) -> list[list[str]]:
-    """LPT: the largest remaining tensor into the smallest bin; ties by name, then by bin number."""
+    """Puts each tensor, largest first, into the smallest bin. Ties go by name, then bin number."""
     bins: list[list[str]] = [[] for _ in range(num_bins)]
     loads = [(0, number) for number in range(num_bins)]
     for name in sorted(names, key=lambda name: (-math.prod(shapes[name]), name)):

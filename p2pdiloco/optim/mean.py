@@ -11,6 +11,7 @@ from p2pdiloco.optim.merge import Sliceable, Vector, spans_of
 def mean(
     deltas: Sequence[Sliceable], shares: Sequence[float], slot: TensorSlot
 ) -> Iterable[Vector]:
+    """Yields the weighted mean of one tensor, in consecutive parts."""
     return (weighted_sum(deltas, shares, span) for span in spans_of(slot))
 
 

@@ -1,8 +1,9 @@
-"""Merging the outer gradients of several learners into one.
+"""Merges the outer gradients of several learners into one.
 
-The bits may differ between machines, though not on one: replicas apply the encoded result, and the
-auditors that rerun a merge allow `audit.DISTANCE_MAX`. Sums run in the order of the arguments;
-norms are taken in float64, vectors in float32.
+The result is reproducible on one machine, but its last bits may differ between machines. That is
+safe, because replicas apply the encoded result, and an audit that repeats a merge tolerates
+`audit.DISTANCE_MAX`. Sums run in the order of the arguments. Norms are computed in float64, and
+vectors in float32.
 """
 
 import math
@@ -21,7 +22,7 @@ Vector: TypeAlias = npt.NDArray[np.float32]
 MergeRule: TypeAlias = str
 
 _PIECE = 1 << 16
-"""Elements taken at once; 512 KiB of float64 stay in the cache."""
+"""The number of elements processed at once. As float64 they take 512 KiB, which fits the cache."""
 
 
 class Sliceable(Protocol):
@@ -45,10 +46,10 @@ def token_weight(tokens: int, steps: int) -> float:
 def merge(
     deltas: Sequence[Vector], weights: Sequence[float], fragment: Fragment, rule: MergeRule
 ) -> Vector:
-    """The merged outer gradient of a fragment, float32[fragment.size].
+    """Returns the merged outer gradient of a fragment, as float32[fragment.size].
 
-    A single learner's outer gradient comes back unchanged. Learners of weight 0 take no part;
-    someone must have weight. Raises ValueError if the arguments do not fit together.
+    A single learner's outer gradient comes back unchanged. Learners with weight 0 are left out.
+    Raises ValueError if no learner has weight, or if the arguments do not fit together.
     """
     merged, start = np.empty(fragment.size, np.float32), 0
     for part in merged_parts(deltas, weights, fragment, rule):
@@ -70,7 +71,10 @@ def merged_parts(
 def with_shares(
     deltas: Sequence[Sliceable], weights: Sequence[float], fragment: Fragment
 ) -> tuple[list[Sliceable], list[float]]:
-    """The outer gradients that have weight, and their shares of it; ValueError as `merge`."""
+    """Returns the outer gradients with a positive weight, and their weights scaled to sum to 1.
+
+    Raises ValueError in the same cases as `merge`.
+    """
     if len(deltas) != len(weights) or any(delta.shape != (fragment.size,) for delta in deltas):
         raise ValueError(
             f"fragment {fragment.index} needs one weight per vector of {fragment.size} values, "
@@ -86,18 +90,19 @@ def with_shares(
 
 
 def spans_of(slot: TensorSlot) -> Iterator[slice]:
-    """Splits a tensor's span into cache-sized ones, for rules that work coordinate-wise."""
+    """Splits a tensor's span into cache-sized spans, for rules that work coordinate by
+    coordinate."""
     for start in range(slot.offset, slot.span.stop, _PIECE):
         yield slice(start, min(start + _PIECE, slot.span.stop))
 
 
 def norm(vector: Vector) -> float:
-    """Euclidean length, accumulated in float64; nan or inf if the vector holds one."""
+    """Returns the Euclidean norm, summed in float64. It is not finite if any value is not."""
     return norm_of_parts([vector])
 
 
 def norm_of_parts(parts: Iterable[Vector]) -> float:
-    """`norm` of their concatenation."""
+    """Returns the `norm` of the concatenation of `parts`."""
     pieces = (
         part[start : start + _PIECE].astype(np.float64)
         for part in parts

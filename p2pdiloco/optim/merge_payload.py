@@ -1,8 +1,8 @@
 """Merges contributions piece by piece into the payload that replicas apply.
 
-A merge of sparse contributions fills in, so it is cut again. Under the rule `senders` the
-coordinates with the largest weighted sum survive. The largest means would be those that one member
-sent alone, however little it weighs.
+A merge of sparse contributions is denser than each of them, so it is sparsified again. Under the
+rule `senders`, the coordinates with the largest weighted sum are kept. Ranking them by their mean
+would favor coordinates that a single member sent, however little weight that member has.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,7 +30,10 @@ def merge_payload(
     wire: WireFormat,
     density: float | None = None,
 ) -> bytes:
-    """The encoded merge, cut to `density` if the codec is sparse; ValueError as `merge`."""
+    """Returns the encoded merge, sparsified to `density` if the codec is sparse.
+
+    Raises ValueError in the same cases as `merge`.
+    """
     if not is_sparse(wire) or rule not in ("senders", "mean", "normalized"):
         parts = merged_parts(deltas, weights, fragment, rule)
         return encode_parts(parts, fragment.size, wire, density)
@@ -45,6 +48,7 @@ def merge_payload(
 
 
 def _sums(deltas: Sequence[Sliceable], shares: Sequence[float], size: int) -> Iterator[SenderSums]:
+    """Yields the weighted sums of the contributions, one piece of the codec at a time."""
     for index, start in enumerate(range(0, size, PIECE_VALUES)):
         stop = min(size, start + PIECE_VALUES)
         sums = SenderSums(stop - start)

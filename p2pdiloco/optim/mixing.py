@@ -34,7 +34,8 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row
 
 SHALLOW_LAYERS = 2
-"""The layers that Mix2 needs besides embedding and head: 43 % of the paper's model in all."""
+"""The number of layers that Mix2 needs besides the embedding and the head. Together, these tensors
+are 43 % of the paper's model."""
 
 
 def disagreement_limit(
@@ -77,11 +78,11 @@ class Exchanged:
 def mix_parameters(
     own: Vector, row: Row, exchanged: Mapping[PeerId, Exchanged], step: float = 1.0
 ) -> Vector:
-    """Mix1: own + step sum_j w_j (theirs_j - mine_j) over the partners whose exchange succeeded.
+    """Computes Mix1: own + step sum_j w_j (theirs_j - mine_j), over the successful exchanges.
 
-    Being a sum of differences it leaves parameters that agree as they are, to the last bit, turns a
-    missing partner into the identity, and keeps the workers' sum under any codec, since what one
-    end adds the other takes away.
+    Writing the mix as a sum of differences has three benefits. Parameters that agree stay unchanged
+    to the last bit. A missing partner acts as the identity. And the sum over all workers is
+    preserved under any codec, because one partner adds exactly what the other subtracts.
     """
     mixed = own.copy()
     for partner, weight in row.partners.items():
@@ -94,11 +95,11 @@ def mix_parameters(
 def mix_gradients(
     me: PeerId, gradients: Mapping[PeerId, Vector], row: Row, fragment: Fragment, rule: MergeRule
 ) -> Vector:
-    """Mix2: the merge of the outer gradients that arrived and our own, by the row's weights.
+    """Computes Mix2: merges our outer gradient with those that arrived, by the row's weights.
 
-    `mean` is the doubly stochastic mix of the paper. `rda` keeps the length of one worker's outer
-    gradient instead (rda.py), so that it no longer keeps the workers' mean. Vectors add in the
-    order of names: a group whose members all hold the same vectors gets the same bits.
+    The rule `mean` is the paper's doubly stochastic mix. The rule `rda` preserves the length of one
+    worker's outer gradient (see rda.py), and so does not preserve the workers' mean. Vectors are
+    added in the order of the peer ids, so workers that hold the same vectors get the same bits.
     """
     row = row.without([peer for peer in row.partners if peer not in gradients])
     weights = {me: row.own, **row.partners}
@@ -115,7 +116,7 @@ def finish_round(
     learning_rate: float,
     momentum_factor: float,
 ) -> WorkerState:
-    """The outer step on the mixed start, with the worker's own momentum."""
+    """Takes the outer step from the mixed start, with the worker's own momentum."""
     start, momentum = nesterov_step(
         mixed_start, state.momentum, mixed_gradient, learning_rate, momentum_factor
     )
@@ -143,6 +144,7 @@ class Continuation:
     def of(
         cls, state: WorkerState, mixed_start: Vector, learning_rate: float, momentum_factor: float
     ) -> "Continuation":
+        """Computes the continuation of the round that starts from `state`."""
         lr, mu = np.float32(learning_rate), np.float32(momentum_factor)
         share = lr * (np.float32(1) + mu)
         base = mixed_start - share * state.start
@@ -150,21 +152,21 @@ class Continuation:
         return cls(base, float(share))
 
     def start(self, local: Vector) -> Vector:
-        """theta', f32 [n]; the same bits wherever it is computed."""
+        """Returns theta', the start of the next round. Every machine computes the same bits."""
         start = np.multiply(local, np.float32(self.share))
         return np.add(start, self.base, out=start)
 
     def finish(self, state: WorkerState, local: Vector, momentum_factor: float) -> WorkerState:
-        """The state after the round that ended at `local`."""
+        """Returns the worker's state after the round that ended at `local`."""
         momentum = np.float32(momentum_factor) * state.momentum + (state.start - local)
         return WorkerState(self.start(local), momentum)
 
 
 def end_tensors(slots: Iterable[TensorSlot]) -> frozenset[str]:
-    """Names of the tensors that Mix2 needs: embedding, untied head, the shallowest layers.
+    """Returns the names of the tensors that Mix2 needs: embedding, untied head and first layers.
 
-    `slots` are those of the whole model. A layer's tensors have its number as the first number
-    between dots: `model.layers.0.mlp.up_proj.weight`.
+    `slots` must cover the whole model. A tensor's layer is the first number between dots in its
+    name, as in `model.layers.0.mlp.up_proj.weight`.
     """
     slots = list(slots)
     numbers = sorted({n for slot in slots if (n := _layer(slot)) is not None})
@@ -186,11 +188,11 @@ class Part:
     """The tensors' places in the whole fragment's vector."""
 
     def take(self, whole: Vector) -> Vector:
-        """A copy of the part, f32 [layout.size]."""
+        """Returns a copy of this part of the vector `whole`, as float32[layout.size]."""
         return np.concatenate([whole[span] for span in self.spans] or [whole[:0]])
 
     def put(self, whole: Vector, part: Vector) -> Vector:
-        """`whole` with the part replaced; the arguments are not modified."""
+        """Returns a copy of `whole` in which this part has the values `part`."""
         result = whole.copy()
         for slot, span in zip(self.layout.slots, self.spans, strict=True):
             result[span] = part[slot.span]
@@ -198,6 +200,6 @@ class Part:
 
 
 def part_of(fragment: Fragment, names: Collection[str]) -> Part:
-    """The tensors of `fragment` that are among `names`; there may be none."""
+    """Returns the part of `fragment` whose tensors are among `names`. The part may be empty."""
     chosen = [slot for slot in fragment.slots if slot.name in names]
     return Part(lay_out(fragment.index, chosen), tuple(slot.span for slot in chosen))

@@ -15,14 +15,17 @@ from p2pdiloco.optim.mean import mean
 from p2pdiloco.optim.merge import Sliceable, Vector
 
 GAIN_MAX = 2.0
-"""The most that the factors add up to; beyond it they move back towards the weights. In a long
-period even slow learners settle the steep directions, where a sum overshoots. It also bounds what
-many keys with one step each can add."""
+"""The upper limit on the sum of the factors. Above it, the factors are blended with the weights.
+
+In a long period even slow learners converge in the steep directions, where a sum would overshoot.
+The limit also bounds what many keys with one step each can add.
+"""
 
 
 def normalized(
     deltas: Sequence[Sliceable], shares: Sequence[float], slot: TensorSlot
 ) -> Iterable[Vector]:
+    """Yields the merge of one tensor under this rule, in consecutive parts."""
     return mean(deltas, factors_of(shares), slot)
 
 

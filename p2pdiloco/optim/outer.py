@@ -85,17 +85,17 @@ class OuterStep:
 def nesterov_step(
     anchor: Vector, momentum: Vector, delta: Vector, learning_rate: float, momentum_factor: float
 ) -> tuple[Vector, Vector]:
-    """The usual `outer_step`."""
+    """Applies `outer_step` with the factors of plain Nesterov momentum."""
     return outer_step(anchor, momentum, delta, OuterStep.usual(learning_rate, momentum_factor))
 
 
 def outer_step(
     anchor: Vector, momentum: Vector, delta: Vector, step: OuterStep
 ) -> tuple[Vector, Vector]:
-    """The new (anchor, momentum), float32[n] each; the arguments are not modified.
+    """Returns the new anchor and momentum, as float32[n] each, without modifying the arguments.
 
-    `delta` is the outer gradient, old anchor minus new value, so a positive learning rate moves
-    towards the learners.
+    `delta` is the outer gradient: the old anchor minus the learners' value. A positive learning
+    rate therefore moves the anchor towards the learners.
     """
     assert anchor.dtype == momentum.dtype == delta.dtype == np.float32
     new_momentum = np.multiply(momentum, np.float32(step.momentum))

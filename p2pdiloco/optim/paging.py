@@ -21,7 +21,7 @@ class PagedBuffer:
     """The base class of buffers that can drop parts of themselves from memory."""
 
     def release(self, start: int, stop: int) -> None:
-        """Drops the bytes between these offsets, which stay readable."""
+        """Drops the bytes between these offsets from memory. They can still be read."""
         raise NotImplementedError
 
 
@@ -35,7 +35,8 @@ class Allocator:
     def collect(
         self, parts: Iterable[npt.NDArray[np.float32]], num_values: int
     ) -> npt.NDArray[np.float32]:
-        """Concatenates the codec's pieces into a buffer that must not be written again."""
+        """Concatenates codec-sized pieces into a new vector, which must not be written
+        afterwards."""
         values, start = self.allocate(4 * num_values).view(np.float32), 0
         for part in parts:
             assert part.dtype == np.float32 and part.size == min(PIECE_VALUES, num_values - start)
@@ -51,16 +52,20 @@ class Allocator:
 
 
 def release(values: npt.NDArray[Any] | memoryview) -> None:
-    """Takes a contiguous part of a paged buffer out of memory. It stays readable, and must never
-    be written again. Does nothing to other memory."""
+    """Drops a contiguous part of a paged buffer from memory. Other kinds of memory are unaffected.
+
+    The part can still be read, but must never be written again.
+    """
     if isinstance(mapping := buffer_of(values), PagedBuffer):
         start = np.asarray(values).ctypes.data - np.asarray(mapping).ctypes.data
         mapping.release(start, start + values.nbytes)
 
 
 def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
-    """Consecutive views of a flat array; for float32 they are the codec's pieces. Each is released
-    when the next is asked for."""
+    """Yields consecutive views of a flat array, and releases each when the next is requested.
+
+    For a float32 array, the views are the codec's pieces.
+    """
     size = _PIECE_BYTES // values.itemsize
     for start in range(0, values.size, size):
         yield values[start : start + size]
@@ -69,7 +74,7 @@ def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
 
 
 def buffer_of(values: npt.NDArray[Any] | memoryview) -> object:
-    """Returns the object that owns the memory; None for an array that owns its own."""
+    """Returns the object that owns the memory of `values`, or None if an array owns it."""
     owner: object = values
     while isinstance(owner, np.ndarray | memoryview):
         owner = owner.base if isinstance(owner, np.ndarray) else owner.obj

@@ -20,10 +20,12 @@ from p2pdiloco.optim.mean import mean, weighted_sum
 from p2pdiloco.optim.merge import Sliceable, Vector, norm
 
 NEGLIGIBLE_NORM = 1e-12
-"""Below this norm phi is zero, and a mean direction falls back to the plain mean."""
+"""A vector with a smaller norm has no direction, so phi is zero. If the mean direction is this
+short, the rule falls back to the plain mean."""
 
 
 def rda(deltas: Sequence[Sliceable], shares: Sequence[float], slot: TensorSlot) -> Iterable[Vector]:
+    """Returns the merge of one tensor under this rule, in consecutive parts."""
     if slot.is_embedding or len(deltas) == 1:
         return mean(deltas, shares, slot)
     pairs = [(share, norm(delta[slot.span])) for share, delta in zip(shares, deltas, strict=True)]

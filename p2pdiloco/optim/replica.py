@@ -46,37 +46,42 @@ from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 
 NORM_RATIO_MAX = 20.0
-"""The largest accepted ratio of an outer gradient's norm to its anchor's. The largest honest one is
-a few, for a new embedding in its first round. Garbage is usually orders of magnitude above."""
+"""The largest accepted ratio of an outer gradient's norm to its anchor's norm.
+
+Honest ratios reach the low single digits, for a new embedding in its first round. Corrupt data is
+usually orders of magnitude larger.
+"""
 
 OFFERED_SHARE_MAX = 0.5
-"""A learner clips its own outer gradient to this fraction of the limit, which hours without a merge
-can exceed. The margin covers the quantization error."""
+"""A learner clips its own outer gradient to this fraction of the norm limit, because hours of
+training without a merge can exceed the limit. The margin covers the quantization error."""
 
 ANCHOR_RMS_MIN = 0.01
-"""For that limit an anchor counts as having at least this RMS, since biases start at zero."""
+"""The norm limit assumes that an anchor has at least this RMS, because biases start at zero."""
 
 BUFFER_NORM_MAX = 1e18
-"""Buffers have the scale of the data, which no anchor predicts. Squares must fit float32."""
+"""The norm limit for buffers. They have the scale of the data, which the anchor does not predict,
+so the limit only ensures that their squares fit in float32."""
 
 DENSE_WIRE: WireFormat = "int8"
-"""In a sparse run, the codec of a dense last merge, and of RL where the links have room."""
+"""The codec for dense payloads in a sparse run: for a dense last merge, and in an RL run whose
+links have bandwidth to spare."""
 
 
 class StaleBaseError(P2PDilocoError):
-    """The replica holds another version than the caller counted on; ask for the newest again."""
+    """The replica does not hold the version that the caller expected. Ask for the newest again."""
 
 
 @dataclass(frozen=True, slots=True)
 class SparseGradient:
-    """An outer gradient plus the decayed error, and the part of it that is sent."""
+    """An outer gradient plus the decayed error buffer, and the encoded part of that sum to send."""
 
     candidate: Vector
     payload: bytes
 
 
 class Replica:
-    """The newest state of each fragment that this node holds, and the maths on it."""
+    """Holds this node's newest state of each fragment, and encodes, merges and applies updates."""
 
     def __init__(
         self,
@@ -98,10 +103,19 @@ class Replica:
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
     ) -> None:
-        """`paced_inner_steps` is H in a run whose periods vary. `allows_zero` accepts a zero
-        outer gradient, as of layers that the data does not reach or of rollouts with equal
-        rewards. Without it such a fragment never merges, and the run cannot end. With
-        `mixes_codecs`, any payload of a sparse run may be dense, and is treated like the others."""
+        """Creates a replica that holds no state yet.
+
+        `paced_inner_steps` is H, and is given only in a run whose periods vary.
+
+        `allows_zero` accepts outer gradients that are zero, which come from layers that the data
+        does not reach or from rollouts with equal rewards. Otherwise such a fragment would never
+        merge, and the run could not end.
+
+        `trend_decay` is the decay of the outer EMA.
+
+        With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
+        payload.
+        """
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
@@ -125,16 +139,16 @@ class Replica:
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
-        """The held state; None before the first `put`."""
+        """Returns the fragment's state, or None before its first `put`."""
         return self._states[fragment]
 
     def anchors(self) -> list[Vector] | None:
-        """The whole model, once every fragment is held."""
+        """Returns the anchors of all fragments, or None while any fragment is missing."""
         held = [state.anchor for state in self._states if state]
         return held if len(held) == len(self._states) else None
 
     def put(self, state: FragmentState) -> None:
-        """Hold this state from now on; PayloadError if it has another size than the fragment."""
+        """Makes `state` the fragment's current state. Raises PayloadError if its size is wrong."""
         size = self.fragments[state.fragment].size
         momentum_size = size if self.stores_momentum else 0
         if state.anchor.shape != (size,) or state.momentum.shape != (momentum_size,):
@@ -145,7 +159,10 @@ class Replica:
         self._states[state.fragment] = state
 
     def wire_of(self, fragment: int, density: float | None = None) -> WireFormat:
-        """Buffers travel exactly and merge by plain mean, so a variance stays positive."""
+        """Returns the codec for the fragment's payloads at this density.
+
+        Buffers are sent losslessly and merged by plain mean, so that a variance stays positive.
+        """
         if self.fragments[fragment].holds_buffers:
             return "float32"
         return (
@@ -156,16 +173,18 @@ class Replica:
         return self.wire_of(fragment), self.wire_of(fragment, DENSE)
 
     def open(self, fragment: int, payload: Buffer) -> EncodedVector:
-        """A contribution or merge, in any codec that the run allows; else PayloadError."""
+        """Opens a contribution or merge. Raises PayloadError unless the run allows its codec."""
         wire = wire_among(payload, self._wires_of(fragment))
         return EncodedVector(payload, self.fragments[fragment].size, wire)
 
     def members_of(self, parts: Sequence[Contributor]) -> float:
-        """The number of members that the outer step and the lookahead follow."""
+        """Returns the effective number of members, which scales the outer step and the
+        lookahead."""
         return scaling.effective_members(parts) if self._autoscales else 1.0
 
     def lookahead_after(self, parts: Sequence[Contributor]) -> float:
-        """The share of its error buffer that a contributor to this merge keeps in its weights."""
+        """Returns the share of its error buffer that a contributor keeps in its weights after a
+        merge of `parts`."""
         factor = scaling.lookahead_factor(self.members_of(parts), self._trend_decay > 0)
         return self._error_lookahead * factor
 
@@ -185,8 +204,11 @@ class Replica:
     def encode_outer_gradient(
         self, fragment: int, base_version: int, local: Vector, density: float | None = None
     ) -> bytes:
-        """Returns anchor - local, clipped and encoded; `local` started from `base_version`. Raises
-        like `_base`, and PayloadError if the result is not finite or is a disallowed zero."""
+        """Returns anchor - local, clipped and encoded. `local` was trained from `base_version`.
+
+        Raises StaleBaseError or StateDamagedError as `_base` does. Raises PayloadError if the
+        result is not finite, or if it is zero and the run does not allow that.
+        """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         length = norm_of_parts(differences(base.anchor, local))
@@ -205,8 +227,11 @@ class Replica:
         density: float | None = None,
         lookahead: float | None = None,
     ) -> SparseGradient:
-        """Like `encode_outer_gradient`, but adds the pieces of an error buffer first, less the
-        share `lookahead` that `local` holds. The sum is clipped, so the next error is bounded."""
+        """Works like `encode_outer_gradient`, but first adds the error buffer, given in pieces.
+
+        The share `lookahead` of the buffer is left out, because `local` already contains it. The
+        sum is clipped, which bounds the next error buffer.
+        """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         if not self._allows_zero and not any(d.any() for d in differences(base.anchor, local)):
@@ -221,8 +246,10 @@ class Replica:
         return SparseGradient(candidate, encode_parts(pieces(candidate), local.size, wire, density))
 
     def rebased(self, local: Vector, parent: FragmentState) -> Vector:
-        """Moves values that were trained from `parent` onto the held state, which follows it.
-        Raises StaleBaseError if another version is held."""
+        """Moves values that were trained from `parent` onto the held state, its direct successor.
+
+        Raises StaleBaseError if the replica holds another version.
+        """
         base = self._held_at(parent.fragment, parent.version + 1)
         if self.fragments[parent.fragment].holds_buffers:
             return local  # A moved variance could be negative.
@@ -230,13 +257,16 @@ class Replica:
         return self.scratch.collect((anchor - delta for anchor, delta in pairs), local.size)
 
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
-        """Opens a peer's outer gradient; PayloadError if it is too large or a disallowed zero."""
+        """Opens a peer's outer gradient and checks its norm.
+
+        Raises PayloadError if the norm is too large, or is zero in a run that does not allow that.
+        """
         delta = self.open(fragment, payload)
         self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
         return delta
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
-        """Applies the same checks to a decoded outer gradient or a part of one."""
+        """Applies the checks of `check_contribution` to a decoded outer gradient, or to a part."""
         self._check_contributed_norm(fragment, norm(delta))
 
     def _check_contributed_norm(self, fragment: int, length: float) -> None:
@@ -258,7 +288,7 @@ class Replica:
     def aggregate(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
     ) -> bytes:
-        """Like `merge`, but always clipped, so that the result passes as a contribution."""
+        """Works like `merge`, but always clips the result, so that it is a valid contribution."""
         size, density = self.fragments[fragment].size, self._merge_density(density, len(parts))
         payload, wire = self._merged(fragment, parts, density), self.wire_of(fragment, density)
         merged = EncodedVector(payload, size, wire)
@@ -275,8 +305,11 @@ class Replica:
         density: float | None,
         norm_limit: float = 0.0,
     ) -> RobustMerge:
-        """Like `merge`, but bounds the parts and keeps `norm_limit`, unless that is 0. It reads no
-        state, so that an audit can repeat it later."""
+        """Works like `merge`, but bounds each contribution and clips the result to `norm_limit`.
+
+        A `norm_limit` of 0 means no limit. The merge reads no state, so an audit can repeat it
+        later.
+        """
         layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
         rule, wire = self._rule_of(fragment, density), self.wire_of(fragment, density)
         return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
@@ -288,12 +321,12 @@ class Replica:
         parts: Sequence[Contributor],
         density: float | None,
     ) -> bytes:
-        """Like `aggregate`, but bounds the parts."""
+        """Works like `aggregate`, but bounds each contribution."""
         limit = OFFERED_SHARE_MAX * self._norm_limit(self._newest(fragment), math.inf)
         return self.merge_robustly(fragment, deltas, parts, density, limit).payload
 
     def audit(self, record: Record, payload: Buffer, inputs: Sequence[Buffer]) -> str | None:
-        """Says how the merge is false, if it is; see `flaw_of_merge`."""
+        """Returns the reason why the merge is false, or None. See `flaw_of_merge`."""
         layout, density = self.fragments[record.fragment], record.density or None
         cut_to = self._merge_density(density, len(inputs))
         rule, wire = self._rule_of(record.fragment, cut_to), self.wire_of(record.fragment, cut_to)
@@ -301,7 +334,7 @@ class Replica:
         return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
 
     def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
-        """Compares two valid payloads; see `cosine_of`."""
+        """Returns the cosine between our contribution and a merge. See `cosine_of`."""
         return cosine_of(self.open(fragment, own), self.open(fragment, merge), rng)
 
     def _merged(
@@ -327,16 +360,22 @@ class Replica:
         rate: float | None = None,
         members: float = 1.0,
     ) -> FragmentState:
-        """Returns the state after a merge, for the caller to `put`. A paced run needs the record's
-        `period_steps`. Raises like `_base` for version - 1, and PayloadError if the payload is
-        malformed, exceeds the norm limit, or leads to values that are not finite."""
+        """Returns the state after a merge, for the caller to `put`.
+
+        A run whose periods vary must pass the record's `period_steps`. Raises as `_base` does for
+        `version - 1`. Raises PayloadError if the payload is malformed, exceeds the norm limit, or
+        leads to values that are not finite.
+        """
         return self._apply_to(
             self._base(fragment, version - 1), payload, period_steps, rate, members
         )
 
     def follow(self, record: Record, payload: Buffer) -> FragmentState:
-        """Like `apply`, for a merge that has its record. The record's digest proves the result
-        right, so the base is hashed only if something is wrong."""
+        """Works like `apply`, for a merge whose record is known.
+
+        A result that matches the record's digest is correct, so the base state is hashed only if
+        something goes wrong.
+        """
         base, state = self._held_at(record.fragment, record.version - 1), None
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
@@ -433,12 +472,17 @@ class Replica:
         return state
 
     def _clip_factor(self, length: float, base: FragmentState) -> np.float32:
+        """Returns the factor that clips a vector of norm `length` to what this node may send."""
         limit = OFFERED_SHARE_MAX * self._norm_limit(base, length / OFFERED_SHARE_MAX)
         return np.float32(limit / length if limit < length < np.inf else 1)
 
     def _norm_limit(self, base: FragmentState, length: float) -> float:
-        """Returns the limit. For a sparse payload its floor will do if that admits `length`: a pass
-        over the anchor would cost several times the rest of the check."""
+        """Returns the largest plausible norm of an outer gradient from `base`.
+
+        In a sparse run, the limit's lower bound is returned if it already admits `length`. That
+        saves a pass over the anchor, which would cost several times as much as the rest of the
+        check.
+        """
         if self.fragments[base.fragment].holds_buffers:
             return BUFFER_NORM_MAX
         floor = NORM_RATIO_MAX * (ANCHOR_RMS_MIN * math.sqrt(base.anchor.size))
@@ -457,7 +501,7 @@ class Replica:
 
 
 def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
-    """An empty replica with the run's settings."""
+    """Returns an empty replica with the run's settings."""
     return Replica(
         fragments,
         outer_learning_rate=spec.outer.learning_rate,

@@ -17,13 +17,15 @@ from p2pdiloco.optim.merge_payload import merge_payload
 CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
 """Shares of the limit that are tried in turn, because quantizing can lengthen a vector."""
 RMS_MAX = 0.39
-"""Replicas accept a merge with this root mean square whatever their anchor, so no merge is longer.
-Honest ones stay far below it, except those of buffers, which have the scale of the data."""
+"""The limit on a merge's root mean square. Replicas accept this much whatever their anchor is.
+
+Honest merges stay far below the limit. Buffers are exempt, because they have the scale of the data.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RobustMerge:
-    """The payload, its norm as decoded, and the claimed tokens that do not count."""
+    """A merge's payload, its norm after decoding, and the claimed tokens that were not counted."""
 
     payload: bytes
     norm: float
@@ -39,10 +41,11 @@ def robust_merge(
     density: float | None = None,
     norm_limit: float = 0.0,
 ) -> RobustMerge:
-    """Merges with bounds; if all is within them, the bytes are those of `merge_payload`. A
-    `norm_limit` of 0 is none.
+    """Merges the contributions after bounding each, and clips the result to `norm_limit`.
 
-    ValueError as `merge`; PayloadError if the codec cannot keep the limit.
+    A `norm_limit` of 0 means no limit. If no bound or limit applies, the payload equals that of
+    `merge_payload`. Raises ValueError as `merge` does, and PayloadError if the codec cannot keep
+    the result within the limit.
     """
     bounds = bounds_of(counters, [size_of(delta) for delta in deltas])
     bounded: list[Sliceable] = [
@@ -57,12 +60,14 @@ def robust_merge(
 
 
 def is_declared_norm(measured: float, declared: float) -> bool:
-    """Whether a declared norm matches, allowing for another order of summation."""
+    """Returns whether two norms match, allowing for a different order of summation."""
     return math.isclose(measured, declared, rel_tol=1e-5)
 
 
 @dataclass(frozen=True, slots=True)
 class _Scaled:
+    """A contribution that is multiplied by `scale` as it is sliced."""
+
     delta: Sliceable
     scale: float
 
@@ -77,6 +82,7 @@ class _Scaled:
 def _clip(
     payload: bytes, size: int, wire: WireFormat, density: float | None, limit: float
 ) -> tuple[bytes, float]:
+    """Returns the payload, scaled down if its norm exceeds `limit`, and its resulting norm."""
     merged = EncodedVector(payload, size, wire)
     norm = norm_of_parts(merged.sent_values())
     if norm <= limit:

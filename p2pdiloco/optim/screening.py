@@ -1,6 +1,6 @@
 """Finds evidence of faults by comparing the contributions of a round.
 
-A test that cannot tell makes no finding. See docs/explanation/security.md.
+An inconclusive test produces no finding. See docs/explanation/security.md.
 """
 
 import math
@@ -19,14 +19,16 @@ from p2pdiloco.protocol.lineage import Contributor
 from p2pdiloco.protocol.suspicion import Finding
 
 EVIDENCE = 0.35
-"""Three findings in a row make a suspicion."""
+"""The weight of one finding, chosen so that three findings in a row make a suspicion."""
 OVERSIZED_AT, INFLATED_AT = 5.0, 6.0
 LONGER_AT = 1.5
 """Norms level off in long periods, so a clearly longer contribution is never called inflated."""
 PIECES_MAX = 4
-"""Directions are compared on so many pieces, one at a time: 64 MiB for 64 contributors."""
+"""Directions are compared on at most this many pieces. One piece is in memory at a time, which
+takes 64 MiB for 64 contributors."""
 STEPS_RATIO_MAX = 2.5
-"""Honest members of very unlike speed hardly agree, so they are not compared."""
+"""Members whose steps differ by more than this factor are not compared, because honest members of
+very different speeds hardly agree."""
 COSINE_MIN, DEVIATIONS_MIN = 0.015, 4.0
 """The others must agree by this cosine, and by so many standard deviations of a random one."""
 HARMFUL_BELOW, HELPFUL_ABOVE = 0.2, 0.5
@@ -34,19 +36,21 @@ HARMFUL_BELOW, HELPFUL_ABOVE = 0.2, 0.5
 OPPOSED_BELOW, UNRELATED_ABOVE = -0.5, -0.2
 """The same for changes. Other data gives 0 to 1, and a flipped sign the negative of that."""
 OPPOSED_CLARITY = 2.0
-"""So many times the least cosine that counts. Where members agree in pairs, one that is honest
-opposes a flipped partner, but hardly the median."""
+"""An opposing cosine must be this many times the smallest significant cosine. If members agree only
+in pairs, an honest member opposes a partner with a flipped sign, but hardly opposes the median."""
 RESPONSE_VERSIONS = 16
-"""Changes are taken over at least so many versions, once there are. Over fewer, noise dominates."""
+"""Changes are taken over at least this many versions, once that many have passed. Over fewer
+versions, noise dominates."""
 SKETCH_VALUES = 1 << 16
-"""Chance stays near `COSINE_MIN`, and a fragment's sketches take 16 MiB for 64 contributors."""
+"""The length of a sketch. At this length a chance cosine stays near `COSINE_MIN`, and a fragment's
+sketches take 16 MiB for 64 contributors."""
 
 _Matrix = npt.NDArray[np.float64]
 _Sketch = npt.NDArray[np.float16]
 
 
 def size_findings(parts: Sequence[Contributor], sizes: Sequence[Size]) -> list[Finding]:
-    """Tells whether lengths and claimed steps fit each other."""
+    """Returns findings on whether each contribution's length and claimed steps fit each other."""
     pairs = zip(parts, excesses_of(parts, sizes), strict=True)
     return [each for part, excess in pairs if excess for each in _judge(PeerId(part.peer), excess)]
 
@@ -57,8 +61,10 @@ def direction_findings(
     deltas: Sequence[EncodedVector],
     rng: Random,
 ) -> list[Finding]:
-    """Tells who disagrees with others that agree, or sends zeros while they do. All must train on
-    the same data."""
+    """Returns findings on who disagrees, or sends zeros, while the others agree with each other.
+
+    The test is valid only if all members train on the same data.
+    """
     cosines, num_values = _cosines(_sampled(deltas, rng))
     findings = []
     for peer, (own, usual), clarity in _agreements(parts, sizes, cosines, num_values):
@@ -80,7 +86,7 @@ class Responses:
     def __init__(self, rng: Random) -> None:
         self._seed = rng.getrandbits(64)
         self._earlier: deque[tuple[int, dict[PeerId, _Sketch]]] = deque(maxlen=2)
-        """Two versions, so that one of them is old enough, with a sketch of each contribution."""
+        """Sketches of the contributions at two earlier versions, so that one is old enough."""
 
     def findings(
         self,
@@ -89,7 +95,7 @@ class Responses:
         sizes: Sequence[Size],
         deltas: Sequence[EncodedVector],
     ) -> list[Finding]:
-        """Tells whose change opposes those of most others, who do not oppose each other."""
+        """Returns findings on whose change opposes those of most others, while the others agree."""
         now = dict(zip((part.peer for part in parts), self._sketches(deltas), strict=True))
         if not self._earlier or abs(version - self._earlier[-1][0]) >= RESPONSE_VERSIONS:
             self._earlier.append((version, now))
@@ -108,7 +114,7 @@ class Responses:
         return findings
 
     def _sketches(self, deltas: Sequence[EncodedVector]) -> Iterator[_Sketch]:
-        """Folds the same sample of each contribution, and scales it to length 1."""
+        """Yields a sketch of each contribution: a fixed sample, folded and scaled to norm 1."""
         rng = Random(self._seed)
         sums = np.zeros((len(deltas), min(SKETCH_VALUES, deltas[0].shape[0])))
         for rows in _sampled(deltas, rng):
@@ -125,7 +131,7 @@ def cosine_of(one: EncodedVector, other: EncodedVector, rng: Random) -> float | 
 
 
 class _Agreement(NamedTuple):
-    """Medians: of one member with the others of its speed, and of those with each other."""
+    """A member's median agreement with others of similar speed, and theirs with each other."""
 
     own: float
     usual: float
@@ -134,8 +140,11 @@ class _Agreement(NamedTuple):
 def _agreements(
     parts: Sequence[Contributor], sizes: Sequence[Size], cosines: _Matrix, num_values: int
 ) -> Iterator[tuple[PeerId, _Agreement, _Agreement]]:
-    """Yields each peer's agreement corrected for density, and as a multiple of the least cosine
-    that counts."""
+    """Yields each peer with its agreement in two forms.
+
+    The first is corrected for density. The second, its *clarity*, is in multiples of the smallest
+    significant cosine.
+    """
     clarity = cosines / max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
     overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
     corrected = cosines / np.outer(overlap, overlap)
@@ -153,6 +162,7 @@ def _agreement(matrix: _Matrix, index: int, voices: Sequence[list[int]]) -> _Agr
 
 
 def _by_voice(rows: _Matrix, voices: Sequence[list[int]]) -> _Matrix:
+    """Returns one row for each voice: the median of the rows of that voice's contributions."""
     return np.array([np.median(rows[v], axis=0) if v[1:] else rows[v[0]] for v in voices])
 
 
@@ -185,7 +195,7 @@ def _sampled(deltas: Sequence[EncodedVector], rng: Random) -> Iterator[_Matrix]:
 
 
 def _cosines(pieces: Iterable[_Matrix]) -> tuple[_Matrix, int]:
-    """The cosines of all pairs of rows, and the number of values in a row."""
+    """Returns the cosines of all pairs of rows, and the number of values in a row."""
     products, num_values = np.zeros((1, 1)), 0
     for rows in pieces:
         products = products + rows @ rows.T

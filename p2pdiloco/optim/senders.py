@@ -17,6 +17,7 @@ from p2pdiloco.optim.merge import Sliceable, Vector, spans_of
 def senders(
     deltas: Sequence[Sliceable], shares: Sequence[float], slot: TensorSlot
 ) -> Iterator[Vector]:
+    """Yields the merge of one tensor under this rule, in consecutive parts."""
     for span in spans_of(slot):
         sums = SenderSums(span.stop - span.start)
         for delta, share in zip(deltas, shares, strict=True):

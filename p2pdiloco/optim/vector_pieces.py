@@ -15,6 +15,7 @@ from p2pdiloco.optim.paging import pieces
 def candidates(
     deltas: Iterator[Vector], error: Iterable[Vector] | None, decay: float
 ) -> Iterator[Vector]:
+    """Yields the pieces of the outer gradient plus the decayed error buffer, if there is one."""
     if error is None:
         yield from deltas
         return
@@ -32,7 +33,8 @@ def measured(parts: Iterable[Vector], lengths: list[float]) -> Iterator[Vector]:
 
 
 def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterator[Vector]:
-    """The pieces of anchor - rate * delta: two IEEE operations, so the same bits everywhere."""
+    """Yields the pieces of anchor - rate * delta. Two IEEE operations give the same
+    bits anywhere."""
     start = 0
     for index, piece in enumerate(pieces(anchor)):
         if delta.is_sparse:
@@ -47,6 +49,7 @@ def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterato
 
 
 def differences(anchor: Vector, local: Vector) -> Iterator[Vector]:
+    """Yields the pieces of anchor - local."""
     for start, end in zip(pieces(anchor), pieces(local), strict=True):
         with np.errstate(over="ignore"):  # the codec refuses what overflows
             delta = start - end
@@ -54,5 +57,6 @@ def differences(anchor: Vector, local: Vector) -> Iterator[Vector]:
 
 
 def check_finite(*vectors: Vector) -> None:
+    """Raises PayloadError if any value is NaN or infinite."""
     if not all(np.isfinite(piece).all() for vector in vectors for piece in pieces(vector)):
         raise PayloadError("a state whose values are not finite; expected numbers")
