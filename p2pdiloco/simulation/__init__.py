@@ -1,8 +1,11 @@
 """Runs the production protocol code in virtual time.
 
-A seed gives the same history on any machine. `python -m p2pdiloco.simulation SEED` prints it.
+One seed makes one *simulation run*, which has the same history on any machine. `python -m
+p2pdiloco.simulation SEED` prints that history. In public names such as `run_trial`, a "trial" is a
+simulation run. It has nothing to do with the protocol's trial of unwitnessed work.
 
 Each layer imports only those below it. At the bottom, `runtime.py` has the event queue and the
-machines. `world.py` runs nodes on them, and has `checkers.py` watch the invariants. `trial.py`
-injects the faults that `schedule.py` draws, and checks that the swarm recovers.
+machines. `world.py` runs nodes on the machines, while `checkers.py` watches the invariants.
+`trial.py` injects the faults that `schedule.py` draws, and checks that the swarm recovers. The
+`goodput` modules estimate how much training survives failures.
 """

@@ -1,6 +1,6 @@
-"""Prints a trial's history, or runs the trials of N seeds and lists those that break a promise.
+"""Prints the history of one simulation run, or runs N seeds and lists those that break a promise.
 
-Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, with a kind of `TRIALS`.
+Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, where KIND is a key of `TRIALS`.
 """
 
 import sys
@@ -23,6 +23,7 @@ TRIALS = {
 
 
 def main(seed: str, strategy: str = "quorum", num_seeds: str = "1") -> int:
+    """Runs consecutive seeds, and returns the exit status: 1 if any broke a promise."""
     seeds, num_broken = range(int(seed), int(seed) + int(num_seeds)), 0
     for each in seeds:
         try:

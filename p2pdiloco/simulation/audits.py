@@ -1,7 +1,7 @@
 """Simulates the screening of contributions and the audits of merges.
 
-Screening is statistical, so it is modelled as the truth with errors. An audit downloads what the
-daemon would, and recomputes the payload's digest from those of its inputs.
+Real screening is statistical, so the simulation reports the truth with occasional errors. An audit
+downloads what the daemon would, and recomputes the payload's digest from the digests of its inputs.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,7 +23,7 @@ ERROR_RATE = 0.02
 
 
 def merged_digest(inputs: Iterable[str]) -> str:
-    """The digest of the payload that an honest merge of these contributions gives."""
+    """Returns the digest of the payload that an honest merge of these contributions gives."""
     return digest("payload", list(inputs))
 
 
@@ -36,10 +36,13 @@ def keep_input(machine: Machine, contribution: Contribution) -> None:
 
 
 class Audits:
+    """Executes the screening and audit actions of a world's nodes."""
+
     def __init__(self, world: Runtime):
         self.world = world
 
     def screen(self, machine: Machine, action: actions.ScreenContributions) -> None:
+        """Reports a finding on each contribution, if there are enough to compare."""
         if len(action.parts) < PARTS_MIN:
             return
         world, pulled = self.world, machine.pulled[action.round]
@@ -55,7 +58,7 @@ class Audits:
         return Finding(contribution.peer, "inflated" if is_inflated else "harmful", evidence)
 
     def audit(self, machine: Machine, action: actions.AuditMerge) -> None:
-        """Fetches all inputs at once, each from the bootstrap peer that serves it."""
+        """Fetches all inputs at once, each from the first of the candidates that serves it."""
         world, record, done_at = self.world, action.record, self.world.now
         for author, (wanted, num_bytes, _) in _inputs_of(record):
             peers = (machine.name, author, *action.donors)
@@ -69,6 +72,7 @@ class Audits:
         world.soon(machine, done_at - world.now + AUDIT_S, partial(self._judge, machine, record))
 
     def _serves(self, machine: Machine, peer: PeerId, wanted: str) -> bool:
+        """Returns whether `peer` would give `machine` the contribution with the digest `wanted`."""
         other = self.world.reaches(machine, peer)
         if not other or (other is not machine and (other.lying or other.conduct.withholds)):
             return False

@@ -1,4 +1,4 @@
-"""Checks that all that a node, its machine and its disk keep is bounded."""
+"""Checks that everything that a node, its machine and its disk keep stays within its bound."""
 
 from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
@@ -10,7 +10,7 @@ from p2pdiloco.simulation.promises import at_most
 from p2pdiloco.simulation.runtime import Runtime
 
 MERGES_KEPT = (SNAPSHOTS_KEPT + 1) * SNAPSHOT_EVERY
-"""Payloads of a fragment on disk. One more snapshot and its merges may be pinned."""
+"""The most payloads of one fragment on disk. One extra snapshot and its merges may be pinned."""
 
 
 def out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | None:

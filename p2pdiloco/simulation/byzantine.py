@@ -1,12 +1,13 @@
-"""Misbehaving nodes. Each kind comes with its own guarantee.
+"""Simulates misbehaving nodes, and states what the swarm guarantees against each kind.
 
 An `InvalidSender` violates the protocol with wrong bytes, forged signatures and impossible heads.
 Other nodes refuse its messages and put it in cooldown.
 
-An `InvalidRecordSender` validly signs false merge records: an invented merge (all follow, since it
-serves the payload and a synchronizer is trusted with its round), two records with one parent (the
-heavier wins), or a state that the payload does not produce (none follows for long). Replicas stay
-identical, ledgers match the records, and merging continues afterwards.
+An `InvalidRecordSender` puts valid signatures on three kinds of false merge record. All nodes
+follow an invented merge, because the sender serves the payload and a synchronizer is trusted with
+its round. Of two records with one parent, the heavier wins. No node follows for long a record whose
+payload does not produce its state. In each case replicas stay identical, ledgers match the records,
+and merging continues afterwards.
 """
 
 from collections.abc import Callable
@@ -29,7 +30,7 @@ TIMES = 4
 
 @dataclass(frozen=True, slots=True)
 class InvalidSender:
-    """Serves wrong bytes, and sends what breaks the protocol."""
+    """A node that serves wrong bytes, and sends messages that break the protocol."""
 
     name: PeerId
     duration_s: float
@@ -46,7 +47,7 @@ class InvalidSender:
 
 @dataclass(frozen=True, slots=True)
 class InvalidRecordSender(OneShot):
-    """Signs merge records of merges that never took place."""
+    """A node that signs records of merges that never took place."""
 
     name: PeerId
     duration_s: float
@@ -62,6 +63,7 @@ def _repeat(world: World, duration_s: float, callback: Callable[[], None]) -> No
 
 
 def _forge(world: World, machine: Machine) -> None:
+    """Sends one of the three kinds of false merge record to all other machines."""
     node, rng = machine.node, world.rng
     if not node:
         return

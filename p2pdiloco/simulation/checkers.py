@@ -25,16 +25,17 @@ from p2pdiloco.simulation.promises import FragmentSight, Sight
 from p2pdiloco.strategies.quorum.election import term_of
 
 PACE = 0.85
-"""Minimum share of its nominal steps that a learner takes without faults. Steps vary by 10 %."""
+"""Without faults, a learner must take this share of its nominal steps. Steps vary by 10 %."""
 LOOK_ALWAYS_MACHINES = 50
-"""In a larger swarm, invariants are checked after a sample of the events only."""
+"""With more machines than this, some invariants are checked only after a sample of the events."""
 SAMPLED = 16
+"""The sample contains one in this many events."""
 
 COPIES = "copies of a merge served by its synchronizer"
 
 
 def _weight(head: Record | None) -> tuple[int, ...]:
-    """States the order of lineages once more, so as not to rely on the core's."""
+    """Returns a lineage's sort key. It repeats the core's rule, so that a bug there is noticed."""
     if head is None:
         return ()
     return head.epoch, head.tokens_witnessed, head.tokens_total, -int(head.digest, 16)
@@ -81,18 +82,20 @@ class _Position:
 
 
 class Checkers:
+    """Watches a world, and raises PromiseBroken as soon as an invariant is violated."""
+
     def __init__(self, world: DataPlane):
         self.world = world
         self.replay_command: str | None = None
         """The command that replays this world, if there is one."""
         self.merges: Counter[PeerId] = Counter()
-        """Commits by synchronizer."""
+        """The number of commits that each machine made as synchronizer."""
         self.last_merge: dict[int, float] = {}
         self.forks = 0
         """Number of commits whose parent already had another child."""
         self.blind: set[PeerId] = set()
-        """Machines that cannot account for all their tokens, because their donors' records did not
-        reach back to the fork point. Donors restart with few records."""
+        """The machines that cannot account for all their tokens, because their donors' records did
+        not reach back to the fork point. That happens because a donor restarts with few records."""
         self.slowest_spread_s = 0.0
         """Longest time from a commit until a machine had it."""
         self._samples = len(world.machines) > LOOK_ALWAYS_MACHINES
@@ -103,6 +106,7 @@ class Checkers:
         self._fences: dict[tuple[PeerId, int], tuple[str, tuple[int, int]]] = {}
 
     def broken(self, who: str, what: str) -> PromiseBroken:
+        """Returns the exception for a violation, for the caller to raise."""
         return PromiseBroken(self.world, who, what, self.replay_command)
 
     def hold(self, who: str, broken: str | None) -> None:
@@ -111,6 +115,7 @@ class Checkers:
             raise self.broken(who, broken)
 
     def sights(self) -> list[Sight]:
+        """Returns an observation of every running node."""
         return [sight_of(machine, self.world.now) for machine in self.world.up]
 
     # ---------------------------------------------------------------- before actions
@@ -125,6 +130,7 @@ class Checkers:
     def before_actions(
         self, machine: Machine, event: events.Event, wanted: Sequence[actions.Action]
     ) -> None:
+        """Checks the actions that a node has asked for, before they are executed."""
         for action in wanted:
             if isinstance(action, actions.PrepareContribution):
                 self._check_fence(machine, action)
@@ -136,7 +142,8 @@ class Checkers:
                 self._fences.pop((machine.name, action.fragment), None)
 
     def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
-        """Checks that a round with an older fence than a joined one gets no contribution."""
+        """Checks that a node never contributes to a round with an older fence than one
+        it joined."""
         assert machine.node
         chain = machine.node.state.registers[action.round.fragment].chain
         assert chain
@@ -151,8 +158,11 @@ class Checkers:
     def installing(
         self, machine: Machine, fragment: int, version: int, state: State | None
     ) -> None:
-        """Checks that the learner receives the replica's state, and only once, since an install
-        discards its steps. A state that was reloaded after memory corruption counts as new."""
+        """Checks that the learner receives the replica's current state, and receives it only once.
+
+        A second install would discard the learner's steps. A state that was reloaded after memory
+        corruption counts as a new state.
+        """
         learner = machine.learner
         if state is None or state.version != version:
             raise self.broken(
@@ -182,6 +192,7 @@ class Checkers:
                 raise self.broken(machine.name, f"{contribution.round}: wrong counters in {part}")
 
     def committing(self, machine: Machine, record: Record) -> None:
+        """Counts a commit, and checks that it has a quorum of distinct contributors."""
         self.merges[machine.name] += 1
         self.last_merge[record.fragment] = self.world.now
         self._committed_at[record.digest] = self.world.now
@@ -194,7 +205,7 @@ class Checkers:
             raise self.broken(machine.name, f"{record} counts a contributor twice")
 
     def finished(self, machine: Machine) -> None:
-        """Checks that a finished member has counted as merged what its lineage says."""
+        """Checks that a finished member's ledger agrees with the records of its lineage."""
         assert machine.node
         sight = replace(sight_of(machine, self.world.now), tokens=machine.node.tokens)
         self.hold(machine.name, promises.ledger_adds_up(sight))
@@ -217,6 +228,7 @@ class Checkers:
     # ---------------------------------------------------------------- after every event
 
     def after(self, machine: Machine, event: events.Event) -> None:
+        """Checks the invariants that must hold after every event."""
         node = machine.node
         if not node or node.state.gone:
             return
@@ -249,8 +261,10 @@ class Checkers:
         return changes or self.world.num_events % SAMPLED == 0
 
     def _check_lineage(self, machine: Machine, node: Node, fragment: int) -> None:
-        """Checks that versions go back only for a heavier lineage or to repair a damaged state, and
-        that equal heads mean equal states."""
+        """Checks that a node changes lineage only for a heavier one or to repair a damaged state.
+
+        It also checks that nodes with equal heads hold equal states.
+        """
         register = node.state.registers[fragment]
         chain, key = register.chain, (machine.name, fragment)
         before = self._positions.get(key)
@@ -291,11 +305,12 @@ class Checkers:
             )
 
     def _fork_point(self, before: _Position, head: Record | None) -> int:
-        """The newest version that both lineages have."""
+        """Returns the newest version that the old and the new lineage share."""
         ours = {r.digest: r.version for r in self.chain_of(self.world.records.get(before.digest))}
         return max((ours.get(record.digest, 0) for record in self.chain_of(head)), default=0)
 
     def _grew_from(self, before: _Position, head: Record | None) -> bool:
+        """Returns whether `head` descends from the head at the last check."""
         while head and head.version > before.version:
             if head.parent == before.digest:
                 return True
@@ -374,8 +389,10 @@ class Checkers:
                 raise self.broken(machine.name, "its learner has no data to read")
 
     def mixed_since(self, since: float) -> None:
-        """Checks that every node that is not in cooldown has mixed every fragment after `since`,
-        and all nodes are at most one round apart."""
+        """Checks that every node has mixed every fragment after `since`, unless it is in cooldown.
+
+        All nodes must also be at most one round apart.
+        """
         world = self.world
         for p in range(world.swarm.num_fragments):
             rounds = [state.version if (state := m.replica[p]) else -1 for m in world.learners]
@@ -391,8 +408,12 @@ class Checkers:
     def mixed_alike(
         self, since: float, until: float, one_sided_max: float, spread_max: float
     ) -> None:
-        """Checks that both ends count an exchange or neither does: always in this fault-free
-        period, and nearly always before it. Therefore no node drifts away."""
+        """Checks that an exchange is counted by both partners or by neither, and that no node
+        drifts.
+
+        The first must always hold in the fault-free period from `since` to `until`. Over the whole
+        run, the share `one_sided_max` of the exchanges may be one-sided.
+        """
         mixings = self.world.mixings
         if late := mixings.one_sided(since, until):
             raise self.broken("swarm", f"{late} exchanges count at one end, and nothing failed")
@@ -403,12 +424,15 @@ class Checkers:
             self.hold("swarm", promises.at_most(f"drifts, fragment {p}", spread, spread_max))
 
     def all_settled(self) -> None:
+        """Checks that every running node has settled."""
         unsettled = [sight.name for sight in self.sights() if not sight.settled]
         self.hold("swarm", f"{unsettled} do not settle" if unsettled else None)
 
     def kept_pace(self, before: Sequence[Sight]) -> None:
-        """Checks that no learner has waited for anything since `before`. A faulty one may rest:
-        nobody merges its tokens, so it uses up its allowance."""
+        """Checks that no learner has waited for anything since the observations `before`.
+
+        A faulty learner may rest, because nobody merges its tokens and so it uses up its allowance.
+        """
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
             if machine.is_observer or (machine.is_faulty and machine.learner.rests):
@@ -427,7 +451,7 @@ class Checkers:
         return chain
 
     def ledgers_meet_lineages(self) -> None:
-        """Checks that each running node's merged tokens match the records, which add up to
+        """Checks that each node's merged tokens match the records, and the records
         `tokens_total`."""
         merged: Counter[PeerId] = Counter()
         for p in range(self.world.swarm.num_fragments):

@@ -9,6 +9,8 @@ from p2pdiloco.simulation.runtime import GENESIS_DONOR, Runtime, Swarm, Trace
 
 
 class DataPlane(Runtime):
+    """Adds the handlers that move data to the runtime. `errands` executes pulls and catch-ups."""
+
     def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
         super().__init__(seed, swarm, trace)
         self.network.attach(GENESIS_DONOR, RELAY_LINK)

@@ -10,13 +10,14 @@ from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record, versions_to_
 from p2pdiloco.protocol.orders import Order, amendment_of
 
 SNAPSHOT_EVERY = 4
+"""A fragment's log gets a snapshot after this many merges."""
 SNAPSHOTS_KEPT = 2
 WRITES_MAX = 64
-"""Length of a slow disk's queue. Further writes fail, as on a full disk."""
+"""The length of a slow disk's queue. Further writes fail, as on a full disk."""
 
 
 def digest(*parts: object) -> str:
-    """blake2b-256 of anything with a stable repr, in hex."""
+    """Returns the BLAKE2b-256 digest, in hex, of any values that have a stable repr."""
     return hashlib.blake2b(repr(parts).encode(), digest_size=32).hexdigest()
 
 
@@ -37,11 +38,14 @@ class State:
         return State(self.version + 1, digest("state", self.digest, step))
 
     def follow(self, record: Record) -> "State":
+        """Returns the state after the merge that `record` describes."""
         return self.apply(record.payload_digest, amendment_of(record.amendment).outer_learning_rate)
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
+    """A state on disk, with the record of the merge that made it. The genesis has no record."""
+
     state: State
     record: Record | None
 
@@ -68,7 +72,11 @@ class FragmentLog:
     def put_snapshot(
         self, state: State, vouching: Sequence[Record], following: Sequence[Record] = ()
     ) -> None:
-        """Restarts the log from a snapshot, keeping the entries that lie on its lineage."""
+        """Restarts the log from a snapshot, and keeps the entries that lie on its lineage.
+
+        `vouching` are the records that lead to the snapshot, and `following` those that come after
+        it.
+        """
         first = vouching[0].version if vouching else 0
         self.records = {v: r for v, r in (self.records | self.missed).items() if v < first}
         self.records |= {record.version: record for record in vouching}
@@ -82,6 +90,7 @@ class FragmentLog:
         self.gap, self.missed = False, {}
 
     def put_merge(self, record: Record, state: State) -> None:
+        """Appends a merge, takes a snapshot if one is due, and prunes old entries."""
         if self.gap:
             self.put_snapshot(state, (record,))
             return
@@ -136,9 +145,12 @@ class FragmentLog:
 
 @dataclass
 class Disk:
-    """A machine's disk. `saved` is the node's last save, which a restart passes through JSON.
-    Writes are serial and take `write_s` each. `waiting` of them are pending, and the last ends at
-    `free_at`."""
+    """A machine's disk.
+
+    `saved` is the node's last saved state, which a restart passes through JSON. Writes happen one
+    after the other, and each takes `write_s`. `waiting` is the number of pending writes, and the
+    last of them ends at `free_at`.
+    """
 
     fragments: list[FragmentLog]
     saved: dict[str, Any] | None = None
@@ -155,6 +167,7 @@ class Disk:
     """The bootstrap peer's states for a rollback."""
 
     def logs_of(self, fragment: int) -> list[FragmentLog]:
+        """Returns the fragment's logs in the current model, the fallback and the kept models."""
         return [logs[fragment] for logs in (self.fragments, self.fallback, *self.kept) if logs]
 
     def kept_log(self, fragment: int, digest: str) -> FragmentLog | None:

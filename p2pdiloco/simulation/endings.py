@@ -12,7 +12,10 @@ Model = tuple[str, ...]
 
 
 class Endings:
-    """Watches every event. `hold` raises for a machine unless the violation is empty."""
+    """Follows the end of a run through every event.
+
+    `hold` takes a node's name and the description of a violation, and raises unless that is empty.
+    """
 
     def __init__(self, hold: Callable[[PeerId, str], None]) -> None:
         self._hold = hold
@@ -27,6 +30,7 @@ class Endings:
         """The sealed model that each node knew of when it finished."""
 
     def after_event(self, machine: Machine) -> None:
+        """Records the model that the node ends with, and checks a node that resumes training."""
         assert machine.node
         state = machine.node.state
         life = (machine.name, machine.life)
@@ -48,7 +52,10 @@ class Endings:
             self._shown_seals[state.me] = self._sealed if state.end.sealed_by else None
 
     def _check_resumption(self, state: CoreState) -> None:
-        """Checks that a node resumes for an order or for a whole lineage, never for a replay."""
+        """Checks that a node resumes training only for an order or a whole new lineage.
+
+        The low token count in the middle of a replay must not make it resume.
+        """
         self._claims.pop(state.me, None)
         if _num_orders(state) != self._num_orders[state.me] or not state.end_tokens:
             return
@@ -65,8 +72,8 @@ class Endings:
     def check_claims(self) -> None:
         """Checks that every node has ended with the sealed model, or says that it cannot tell.
 
-        The exception is a group that has ended together and never heard of the seal. Its members
-        cannot tell that from a run whose owner is offline.
+        A group that has ended together and never heard of the seal is exempt. For its members, the
+        situation looks like a run whose owner is offline.
         """
         for name, model in self._claims.items():
             if model is None or model == self._sealed:

@@ -10,10 +10,12 @@ from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World
 
 FALLING_ASLEEP_S = 0.001
-"""The part of a sleep that every clock counts, so that rounding never sets one back."""
+"""The part of a sleep that every clock counts, so that rounding never sets a clock back."""
 
 
 class Fault(Protocol):
+    """A fault that the simulator begins, and ends `duration_s` later."""
+
     @property
     def duration_s(self) -> float: ...
     def begin(self, world: World) -> None: ...
@@ -21,6 +23,8 @@ class Fault(Protocol):
 
 
 class OneShot:
+    """The base class of faults that have a beginning but no end."""
+
     def end(self, world: World) -> None:
         """There is nothing to undo: the nodes must recover by themselves."""
 
@@ -30,7 +34,7 @@ class OneShot:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """kill -9; starts again from its disk, or with an empty one if it was `wiped`."""
+    """The daemon is killed. It restarts from its disk, or with an empty disk if that is `wiped`."""
 
     name: PeerId
     duration_s: float
@@ -49,7 +53,7 @@ class Crash:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """The owner stops the daemon and comes back later."""
+    """The member stops the daemon gracefully, and starts it again later."""
 
     name: PeerId
     duration_s: float
@@ -63,6 +67,8 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class LearnerDeath(OneShot):
+    """The learner process is killed, and its daemon restarts it."""
+
     name: PeerId
     duration_s: float = 0.0
 
@@ -72,7 +78,7 @@ class LearnerDeath(OneShot):
 
 @dataclass(slots=True)
 class Stall:
-    """SIGSTOP, to the daemon alone or to all that runs on the machine, then SIGCONT."""
+    """The daemon, and optionally its learner, gets SIGSTOP and later SIGCONT."""
 
     name: PeerId
     duration_s: float
@@ -163,7 +169,7 @@ class SlowMachine:
 
 @dataclass(frozen=True, slots=True)
 class ClockJump(OneShot):
-    """The machine was suspended, and its clock counts that."""
+    """The machine's clock jumps forward, as after a suspend that the clock has counted."""
 
     name: PeerId
     seconds: float
@@ -175,6 +181,8 @@ class ClockJump(OneShot):
 
 @dataclass(frozen=True, slots=True)
 class ClockDrift:
+    """The machine's clock runs at `rate` times the true speed."""
+
     name: PeerId
     rate: float
     duration_s: float
@@ -188,6 +196,8 @@ class ClockDrift:
 
 @dataclass(frozen=True, slots=True)
 class FullDisk:
+    """Every write to the machine's disk fails."""
+
     name: PeerId
     duration_s: float
 
@@ -200,6 +210,8 @@ class FullDisk:
 
 @dataclass(frozen=True, slots=True)
 class SlowDisk:
+    """Every write to the machine's disk takes `write_s`."""
+
     name: PeerId
     write_s: float
     duration_s: float
@@ -230,7 +242,7 @@ class Rot(OneShot):
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """Two sides that do not reach each other, then heal."""
+    """The machines in `side` and all the others cannot reach each other."""
 
     side: tuple[PeerId, ...]
     duration_s: float
@@ -279,13 +291,13 @@ class OneWay:
 
 
 def cut_link(one: PeerId, other: PeerId, duration_s: float) -> tuple[OneWay, OneWay]:
-    """Two machines do not reach each other; all others reach both."""
+    """Returns faults that disconnect two machines from each other, but not from the rest."""
     return OneWay((one,), (other,), duration_s), OneWay((other,), (one,), duration_s)
 
 
 @dataclass(frozen=True, slots=True)
 class RelayDeath:
-    """Machines behind home routers no longer reach each other."""
+    """The relay fails, so machines behind home routers no longer reach each other."""
 
     duration_s: float
 
@@ -298,7 +310,7 @@ class RelayDeath:
 
 @dataclass(frozen=True, slots=True)
 class BadNetwork:
-    """A burst of loss, duplicates and delays that reorder."""
+    """A burst of lost, duplicated and delayed messages. The delays reorder them."""
 
     quality: Quality
     duration_s: float

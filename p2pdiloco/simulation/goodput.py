@@ -1,13 +1,13 @@
-"""Goodput and uptime under failures, beside the paper's published table.
+"""Simulates goodput and uptime under failures, for comparison with Decoupled DiLoCo's Table 1.
 
-*Goodput* is the share of the allocated chip time spent on inner steps that were finished. What does
-not count: stops, chips that are out of use, the step that a failure aborts, and a learner's start
-and catching up. What does: every finished step, also one whose tokens a merge overwrote; how many
-tokens were merged is reported separately. *Uptime* is the share of `RESOLUTION_S` slots in which
-any learner trained; `uptime_instant` counts every pause, however short.
+*Goodput* is the share of the allocated chip time that is spent on finished inner steps. Stops, idle
+chips, a step that a failure aborts, and a learner's start and catch-up do not count. Every finished
+step counts, even if a merge overwrote its tokens; the merged tokens are reported separately.
+*Uptime* is the share of `RESOLUTION_S` slots in which any learner trained. `uptime_instant` counts
+every pause, however short.
 
-Data parallel comes from the failure process alone (`goodput_parallel.py`), the decoupled rows from
-the production protocol under it (`goodput_decoupled.py`).
+The data-parallel rows follow from the failure process alone (`goodput_parallel.py`). The decoupled
+rows run the production protocol under those failures (`goodput_decoupled.py`).
 """
 
 import math
@@ -50,13 +50,16 @@ CHIPS_MAX = 1_000_000_000
 LEARNERS_MAX = 64
 SEEDS_MAX = 1000
 BETWEEN_FAILURES_MIN_S = 1.0
-"""More failures than that leave nothing to simulate."""
+"""The shortest mean time between failures. More frequent failures leave no training to simulate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One cell of the table. Shares from 0 to 1; means over the seeds. `low` and `high` are the
-    ends of the 95 % interval of the mean, which one seed does not give."""
+    """One cell of the table. Its values are shares from 0 to 1, averaged over the seeds.
+
+    `low` and `high` bound the 95 % confidence interval of the goodput. They are None for a single
+    seed.
+    """
 
     row: str
     chips: int
@@ -67,10 +70,11 @@ class Cell:
     uptime_instant: float
     published: float | None
     merging: Merging | None
-    """Only decoupled rows have this: sums over the seeds, and the mean efficiency."""
+    """The protocol's statistics, combined over the seeds. Only decoupled rows have them."""
 
     @property
     def difference(self) -> float | None:
+        """The simulated goodput minus the published one, if the paper has this cell."""
         return None if self.published is None else self.goodput - self.published
 
     def to_json(self) -> dict[str, object]:
@@ -79,7 +83,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """The parameters of a simulation. Raises UserError where it makes no sense."""
+    """The parameters of a goodput table. Invalid values raise UserError."""
 
     cluster: Cluster = field(default_factory=Cluster)
     chips: tuple[int, ...] = CHIPS

@@ -37,7 +37,7 @@ WINDOW_STEPS_MIN = 100
 INNER_STEPS = 24
 """H of the paper."""
 NUM_FRAGMENTS = 6
-"""P of our run spec; the paper has 24. Fewer merges, each of more, cost the simulator less."""
+"""The number of fragments, P. The paper has 24, but fewer and larger merges simulate faster."""
 OVERLAP_STEPS = 2
 LOOK_EVERY_S = 0.5
 PAPER_SWARM = Swarm(
@@ -60,7 +60,7 @@ class Merging:
     num_forks: int
     merged_tokens: int
     processed_tokens: int
-    """Both counts come from the ledgers of the nodes that were up at the end."""
+    """This count and `merged_tokens` come from the ledgers of the nodes that were up at the end."""
     longest_pause_s: float
     """Longest time in which no learner finished a step."""
 
@@ -150,7 +150,7 @@ class _Meter:
         self._sample()
 
     def _worked_s(self) -> float:
-        """Time of the finished steps of all learners, with all their chips."""
+        """Returns the total time of all finished steps, at each learner's full speed."""
         learners = [machine.learner for machine in self.world.machines.values()]
         return sum(learner.steps_total * learner.step_s for learner in learners)
 

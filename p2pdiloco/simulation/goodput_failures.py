@@ -1,11 +1,12 @@
 """The failure model: chips that fail and return, and recovery times.
 
-Chips fail independently, each once per `interruption_s` in the mean, so a cluster of N chips sees a
-Poisson process of rate N / interruption_s (Decoupled DiLoCo: MTBF = MTBI / N).
-Delays are exponentiated-Weibull, as the paper says; it prints neither means nor shapes. The means
-below are calibrated against its Table 1, all rows together, see
-`benchmarks/results/goodput.md`; the shapes are ours and hardly matter, since goodput depends on the
-means alone wherever a failure during a stop is absorbed by that stop.
+Chips fail independently, each once per `interruption_s` on average. A cluster of N chips therefore
+sees a Poisson process of rate N / interruption_s (Decoupled DiLoCo: MTBF = MTBI / N).
+
+Delays follow an exponentiated Weibull distribution, as in the paper, which gives neither means nor
+shapes. The means below are calibrated against all rows of its Table 1 together; see
+`benchmarks/results/goodput.md`. The shapes are our choice. They hardly matter, because goodput
+depends only on the means as long as a stop absorbs the failures that happen during it.
 """
 
 import heapq
@@ -31,7 +32,7 @@ def delay_s(mean_s: float, rng: random.Random) -> float:
 
 
 def _unit_mean() -> float:
-    """Mean at scale 1: the binomial expansion of the density, term by term."""
+    """Returns the mean at scale 1, by integrating the binomial expansion of the density."""
     terms: list[float] = [
         (-1) ** i * math.comb(DELAY_POWER - 1, i) * (i + 1) ** -(1 + 1 / DELAY_SHAPE)
         for i in range(DELAY_POWER)
@@ -53,9 +54,12 @@ class Cluster:
     return_s: float = 300.0
     """Mean time until a failed slice works again."""
     standby_s: float = 60.0
-    """A slice that works again stands by for so long: the next stop takes it in (elastic), or it
-    replaces the next one that fails (rigid). Afterwards an elastic job makes a stop of its own for
-    it, and a rigid one hands it back."""
+    """How long a recovered slice stands by.
+
+    During that time, an elastic job takes the slice in at its next stop, and a rigid job uses it to
+    replace the next slice that fails. Afterwards, an elastic job makes an extra stop for the slice,
+    and a rigid job hands it back.
+    """
     scale_down_s: float = 18.0
     """Mean stop of an elastic job after a failure. The other slices hold the whole state."""
     scale_up_s: float = 14.0
@@ -63,12 +67,12 @@ class Cluster:
     restart_s: float = 66.0
     """Mean stop of a rigid job after a failure: every chip starts anew."""
     replace_s: float = 31.0
-    """Mean time on top to obtain another slice where none stands by."""
+    """The mean extra time to obtain another slice if none stands by."""
     step_s: float = 1.0
     """Time of an inner step. A failure costs the step under way."""
     step_spread: float = 0.1
-    """Learners differ: their step times are drawn from `step_s * (1 +- step_spread)`. Nobody waits
-    for anybody, so it costs no goodput. Within a job all chips keep pace."""
+    """Each learner's step time is drawn from `step_s * (1 +- step_spread)`. Learners do not wait
+    for each other, so the spread costs no goodput. All chips within one job have the same speed."""
 
     def __post_init__(self) -> None:
         for field in fields(self):
@@ -120,7 +124,7 @@ class Failures:
         return heapq.heappop(self._returns)
 
     def returned_until(self, when: float) -> int:
-        """Takes all slices that work again by then; returns how many."""
+        """Takes all slices that have recovered by `when`, and returns their number."""
         count = 0
         while self.next_return_s <= when:
             self.take_return()

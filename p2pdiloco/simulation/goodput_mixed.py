@@ -1,9 +1,10 @@
 """Measures the cost of stragglers in a swarm with two kinds of accelerator.
 
-The paper's experiment: 4 learners of one kind, 4 of another whose steps take 18 % longer, and 10 %
-of variance on top. *K = M* is the synchronous baseline, where every learner
-waits at every step for the slowest. *K = 1* merges with whoever reports first, *K = 1 with grace*
-after the adaptive window of Eq. 3: both run the production protocol, in which nobody ever waits.
+The paper's experiment has 4 learners of one kind and 4 whose steps take 18 % longer, with 10 % of
+noise on every step. *K = M* is the synchronous baseline, in which every learner waits for the
+slowest at every step. *K = 1* merges with whoever reports first. *K = 1 with grace* first waits for
+the adaptive window of the paper's Eq. 3. Both K = 1 policies run the production protocol, in which
+no learner ever waits.
 """
 
 import random
@@ -16,7 +17,7 @@ from p2pdiloco.simulation.world import World
 
 STEP_TIMES_S = (1.0,) * 4 + (1.18,) * 4
 NOISE = 0.1
-"""Standard deviation of a step's time, relative."""
+"""The relative standard deviation of a step's time."""
 WORLD_NOISE = 0.1 / 3**0.5
 """Standard deviation of the World's own step jitter, which is uniform within 10 %."""
 WINDOW_S = 60.0
@@ -26,7 +27,7 @@ GRACE_FACTOR = 0.8
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """The result of one policy; `contributors` is their mean number per merge."""
+    """The result of one policy. `contributors` is the mean number of contributors per merge."""
 
     policy: str
     published: float
@@ -60,7 +61,7 @@ def _noise(rng: random.Random, deviation: float) -> float:
 
 
 def _merge(seed: int, grace_factor: float) -> tuple[float, float]:
-    """(goodput, contributors per merge) of the production protocol."""
+    """Returns the goodput and the mean contributors per merge of the production protocol."""
     swarm = replace(PAPER_SWARM, num_machines=len(STEP_TIMES_S), grace_factor=grace_factor)
     world = World(seed, swarm)
     rng = random.Random(f"noise {seed}")

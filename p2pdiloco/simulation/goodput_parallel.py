@@ -1,13 +1,13 @@
-"""Data parallel under failures: when a job runs, and at what speed.
+"""Models data-parallel training under failures: when a job runs, and at what speed.
 
-*Rigid*: a failure stops everybody until the failed slice is replaced and all chips have started
-anew. *Elastic*: a failure stops everybody for a short while, then training resumes with the slices
-that are left; those that return are taken in later. Both keep the state in the memory of the slices
-that are left, so a failure costs the step under way and the stop, no checkpoint is read. A failure
-during a stop is absorbed by that stop.
+In a *rigid* job, a failure stops all chips until the failed slice is replaced and all have
+restarted. In an *elastic* job, a failure stops all chips briefly. Training then resumes on the
+remaining slices, and slices that return are taken in later. Both kinds keep their state in the
+memory of the remaining slices, so no checkpoint is read. A failure costs only the current step and
+the stop, and a further failure during a stop costs nothing more.
 
-A learner of Decoupled DiLoCo is an elastic job with a share of the chips, so `elastic_runs` is what
-its swarm is made of as well (`goodput_decoupled.py`).
+A learner of Decoupled DiLoCo is an elastic job with a share of the chips, so `goodput_decoupled.py`
+builds its swarm from `elastic_runs` too.
 """
 
 import itertools
@@ -30,7 +30,7 @@ class Run:
     end: float
     speed: float
     torn: bool
-    """Whether a failure ended it, in the middle of a step."""
+    """Whether a failure ended this stretch of training in the middle of a step."""
 
     def useful_s(self, step_s: float) -> float:
         """Returns the equivalent time on all chips, less the step that a failure aborted."""
@@ -38,7 +38,7 @@ class Run:
         return math.floor(full_s / step_s) * step_s if self.torn else full_s
 
     def within(self, start: float, end: float) -> "Run":
-        """The part that lies in a window."""
+        """Returns the part of this stretch that lies between `start` and `end`."""
         return Run(
             max(self.start, start), min(self.end, end), self.speed, self.torn and self.end <= end
         )
@@ -89,13 +89,13 @@ def window(runs: Iterable[Run], start: float, end: float) -> list[Run]:
 
 
 def goodput(jobs: Sequence[Sequence[Run]], span_s: float, step_s: float) -> float:
-    """Share of the jobs' chip time spent on steps that were finished; the jobs are of one size."""
+    """Returns the share of the chip time spent on finished steps. All jobs must be of one size."""
     useful_s = sum(run.useful_s(step_s) for runs in jobs for run in runs)
     return useful_s / (span_s * len(jobs))
 
 
 def stepping_s(jobs: Sequence[Sequence[Run]]) -> float:
-    """Time that the jobs had for steps, counted as with all chips."""
+    """Returns the time that the jobs had for steps, scaled by the share of their chips in use."""
     return sum((run.end - run.start) * run.speed for runs in jobs for run in runs)
 
 

@@ -56,7 +56,7 @@ class Volunteers:
     computing: float
     """Share of online time spent on inner steps."""
     merged: float
-    """Share of online time spent on steps that came into the model, the mean over fragments."""
+    """The share of online time spent on steps that were merged, averaged over the fragments."""
     merged_median: float
     """`merged` for the median node."""
     uptime: float
@@ -65,14 +65,17 @@ class Volunteers:
     """The mean number of contributors per merge."""
     forks: int
     fates: dict[str, float]
-    """Fate -> share of the token-fragments that were processed, from the beginning."""
+    """The share of each outcome among all tokens since the start, counted once per fragment."""
 
 
 def run_volunteers(
     num_volunteers: int, hours: float, seed: int, adaptive: bool = False
 ) -> Volunteers:
-    """Simulates a run. With `adaptive` the run has the settings that new runs get, otherwise fixed,
-    dense rounds. Raises PromiseBroken if the protocol breaks a promise."""
+    """Simulates a run of volunteers. Raises PromiseBroken if the protocol breaks a promise.
+
+    With `adaptive`, the run has the settings that new runs get. Otherwise its rounds are fixed and
+    dense.
+    """
     swarm = Swarm(
         num_machines=num_volunteers,
         num_fragments=NUM_FRAGMENTS,
@@ -95,7 +98,7 @@ def run_volunteers(
 
 
 def sessions(rng: random.Random, end: float) -> Iterator[tuple[float, float]]:
-    """(on, off) moments of one machine in 0 .. end, ascending."""
+    """Yields the (on, off) times of one machine's sessions between 0 and `end`, in order."""
     usual = SESSION_S + ABSENCE_S
     now = -PAST_S - rng.uniform(0, usual)
     while now < end:
@@ -179,7 +182,7 @@ class _Population:
         return sum(max(0.0, off - max(on, self._since)) for on, off in self._online[name])
 
     def _merged_s(self, merges: Sequence[Record]) -> dict[PeerId, float]:
-        """Time of the steps in the records, a step counting once in each fragment."""
+        """Returns the time of each machine's merged steps, averaged over the fragments."""
         merged_s: dict[PeerId, float] = defaultdict(float)
         for record in merges:
             for name, machine in self.world.machines.items():

@@ -26,8 +26,10 @@ DONORS_AT_ONCE = 4
 
 @dataclass(slots=True)
 class Transfer:
-    """A CatchUp in progress. `donors` have not failed on the current item, and `liars` have sent
-    invalid chunks of it."""
+    """A CatchUp in progress. Its *items* are the snapshot, if there is one, and then the merges.
+
+    `donors` have not yet failed on the current item, and `liars` have sent invalid chunks of it.
+    """
 
     catch_up: actions.CatchUp
     item: int = -1
@@ -85,11 +87,13 @@ def _on_offer(
 
 
 class ActionHandlers:
+    """Executes the pulls, merges, commits and catch-ups of a world's nodes."""
+
     def __init__(self, world: Runtime):
         self.world = world
         self.refused_bytes: Counter[str] = Counter()
         self.copies: dict[str, float] = {}
-        """Payload digest -> copies of it that the machine which made it has served."""
+        """For each payload digest, the number of copies that its synchronizer has served."""
 
     def reaches(self, machine: Machine, peer: PeerId) -> Machine | None:
         return self.world.reaches(machine, peer)
@@ -117,6 +121,7 @@ class ActionHandlers:
             keep_input(machine, contribution)
 
     def pull(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
+        """Downloads a peer's contribution to a round."""
         machine.pulled.setdefault(round_id, {})
         other = self.reaches(machine, peer)
         found = _on_offer(other, round_id, machine.name)[0] if other else None
@@ -157,6 +162,7 @@ class ActionHandlers:
         self.world.compute(machine, MERGE_S, partial(self._merged, machine, action))
 
     def merge_group(self, machine: Machine, action: actions.MergeGroup) -> None:
+        """Merges a group's contributions into one, for the upstream synchronizer to pull."""
         world, round_id, parts = self.world, action.round, action.parts
         pulled, num_bytes = machine.pulled[round_id], world.swarm.bytes_at(action.density)
         world.check_merge(machine, round_id, parts)
@@ -200,6 +206,7 @@ class ActionHandlers:
         return fragment in machine.rotten
 
     def commit(self, machine: Machine, record: Record) -> None:
+        """Makes the merged state of a round the machine's current state."""
         round_id = RoundId(record.fragment, record.version, record.term, record.attempt)
         self.world.records[record.digest] = record
         self._put(machine, record, machine.merged.pop(round_id))
@@ -215,6 +222,7 @@ class ActionHandlers:
     # ---------------------------------------------------------------- records
 
     def fetch_records(self, machine: Machine, action: actions.FetchRecords) -> None:
+        """Asks a peer for its merge records and snapshots."""
         peer = action.peer
         known = self._is_file_server(peer) or self.reaches(machine, peer)
         network = self.world.network
@@ -243,6 +251,7 @@ class ActionHandlers:
     # ---------------------------------------------------------------- catching up
 
     def catch_up(self, machine: Machine, action: actions.CatchUp) -> None:
+        """Begins to download and apply the snapshot and merges that the action names."""
         fragment = action.fragment
         machine.catching_up[fragment] = machine.catching_up.get(fragment, 0) + 1
         transfer = Transfer(action)
@@ -253,7 +262,8 @@ class ActionHandlers:
             self._next_chunk(machine, transfer)
 
     def _stream(self, machine: Machine, transfer: Transfer) -> None:
-        """Takes the parent's uplink at once, although the parent may still be receiving."""
+        """Streams a merge, and reserves the parent's uplink even if the parent is still
+        receiving."""
         world = self.world
         deadline = world.now + transfer.catch_up.stream_s
         parent = transfer.donors[0]
@@ -265,7 +275,8 @@ class ActionHandlers:
         world.soon(machine, wait_s, partial(self._stream_ends, machine, transfer, deadline))
 
     def _stream_ends(self, machine: Machine, transfer: Transfer, deadline: float) -> None:
-        """Completes a stream once the parent has the merge. A failed one becomes a fetch."""
+        """Completes a stream once the parent has the merge. A failed stream becomes a
+        plain fetch."""
         world = self.world
         parent = self.reaches(machine, transfer.donors[0])
         if parent and not parent.lying and world.now < deadline:
@@ -297,7 +308,8 @@ class ActionHandlers:
             world.soon(machine, chunk_s, lambda: self._chunk_ends(machine, transfer, donor))
 
     def _fastest_donor(self, transfer: Transfer) -> PeerId:
-        """Picks the donor that would finish the next chunk first; for one chunk, the first."""
+        """Picks the donor that would finish the next chunk soonest, or the first for a single
+        chunk."""
         world, at_once = self.world, transfer.donors[:DONORS_AT_ONCE]
         if num_chunks(self._num_bytes(transfer)) == 1:
             return at_once[0]
@@ -305,6 +317,7 @@ class ActionHandlers:
         return min(at_once, key=lambda d: world.network.sent_at(d, chunk_bytes, world.now))
 
     def _carry_chunk(self, machine: Machine, donor: PeerId, transfer: Transfer) -> float:
+        """Sends one chunk over the network, and returns the seconds until it arrives."""
         world, record = self.world, transfer.record()
         chunk_bytes = self._chunk_bytes(transfer)
         if record and record.synchronizer == donor:
@@ -337,7 +350,8 @@ class ActionHandlers:
         return (is_genesis and other.is_observer) or _has_item(other, transfer) if other else None
 
     def _is_file_server(self, peer: PeerId) -> bool:
-        """Whether this is a bootstrap peer that runs no node. It never fails, and has version 0."""
+        """Returns whether `peer` is a bootstrap peer without a node, which always
+        serves version 0."""
         return peer == GENESIS_DONOR and not self.world.swarm.has_observer
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:

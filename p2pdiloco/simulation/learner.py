@@ -48,6 +48,7 @@ class Training:
             resume()
 
     def install(self, machine: Machine, fragment: int, version: int, keep: float = 0.0) -> None:
+        """Queues the replica's state for the learner to install at its next step boundary."""
         state, learner = machine.replica[fragment], machine.learner
         assert state and state.version == version
         offered = learner.offered.pop(fragment, (0, 0))
@@ -59,6 +60,7 @@ class Training:
         self.cut_short(machine)
 
     def prepare(self, machine: Machine, action: PrepareContribution) -> None:
+        """Requests a contribution, either at once or at the next step boundary."""
         learner, p = machine.learner, action.round.fragment
         learner.density = action.density
         if not action.at_once:
@@ -85,6 +87,7 @@ class Training:
         self.cut_short(machine)
 
     def limit(self, machine: Machine, tokens: int | None) -> None:
+        """Sets the number of tokens after which the learner rests. None removes the limit."""
         learner = machine.learner
         was_resting, learner.tokens_max = learner.rests, tokens
         if was_resting and not learner.rests:
@@ -117,7 +120,7 @@ class Training:
         world.at(world.now + delay_s, fire)
 
     def _boundary(self, machine: Machine) -> None:
-        """A step boundary: counters first, then arrivals, then the snapshots that can be taken."""
+        """Handles a step boundary: reports the steps, installs new states, then takes snapshots."""
         world, learner = self.world, machine.learner
         if learner.stepping:
             num = learner.num_ahead * learner.update_steps
@@ -167,6 +170,7 @@ class Training:
         self._soon(machine, learner.next_boundary - self.world.now, reached)
 
     def _snapshot(self, machine: Machine, fragment: int) -> None:
+        """Takes the requested snapshot, unless the learner has no step on the round's base yet."""
         learner, world = machine.learner, self.world
         round_id, held = learner.asked[fragment], learner.held[fragment]
         if not held or held.version < round_id.version - 1 or learner.steps[fragment] < 1:

@@ -1,7 +1,7 @@
-"""A simulated host without tensors: clock, disk, learner and replica.
+"""A simulated host without tensors: its clock, disk, learner and replica.
 
-A state is only its digest, made from the parent's digest and the payload's, so two replicas agree
-when and only when they applied the same merges in the same order.
+A state is represented by its digest, which is made from the digests of its parent and of the
+payload. So two replicas agree exactly if they applied the same merges in the same order.
 """
 
 import hashlib
@@ -28,7 +28,7 @@ OWNER_KEY = "0" * 64
 ENCODE_S = 0.05
 BLOCK_TOKENS = 128
 INBOX_MAX = 512
-"""Messages that a stalled machine queues. It refuses more, as the daemon does."""
+"""The most messages that a stalled machine queues. It refuses further ones, as the daemon does."""
 
 
 class KeyedSigner:
@@ -58,13 +58,14 @@ def invite_key(label: str) -> str:
 
 @cache
 def credential_for(peer: PeerId, invite: str, expiry: int = NEVER - 1) -> Credential:
+    """Returns the credential with which `peer` proves that it holds an invite of the owner."""
     grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, expiry)))
     return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
 
 
 @dataclass
 class Clock:
-    """A monotonic clock: it goes too fast or too slow, jumps forward, and never goes back."""
+    """A monotonic clock. It may run fast or slow and jump forward, but it never goes back."""
 
     rate: float
     offset: float
@@ -119,7 +120,7 @@ class Conduct:
     is_harmful: bool = False
     steps_factor: int = 1
     tokens_factor: int = 1
-    """The multiples of its counters that it claims."""
+    """The factor by which the member inflates its tokens. `steps_factor` inflates its steps."""
     merges_falsely: bool = False
     """Whether, as synchronizer, it signs a payload that is not the merge of the contributions."""
     withholds: bool = False
@@ -135,7 +136,8 @@ HONEST = Conduct()
 class LearnerModel:
     """The state of a learner, which steps at its own pace once it has every fragment.
 
-    It trains on `held`. At the next step boundary it installs `waiting` and snapshots `asked`.
+    The learner trains on the states in `held`. At the next step boundary it installs the states in
+    `waiting`, and takes snapshots for the rounds in `asked`.
     """
 
     num_fragments: int
@@ -173,7 +175,8 @@ class LearnerModel:
     offered: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The steps and tokens of the newest snapshot that was offered."""
     keeps: dict[int, tuple[float, int, int]] = field(default_factory=dict)
-    """For `waiting`: the share to keep of what came after so many steps and tokens."""
+    """For each fragment in `waiting`: the share of the newer work to keep, and the steps and tokens
+    of the snapshot after which that work began."""
     density: float | None = None
     is_paused: bool = False
     amendment: Amendment = field(default_factory=Amendment)
@@ -183,13 +186,15 @@ class LearnerModel:
     counts_all: bool = False
     """Whether the counters of kept work carry over whole, as in a scaled run."""
     steps_max: int | None = None
-    """The steps after which it waits for the merge, in an RL run."""
+    """In an RL run, the number of steps after which the learner waits for the merge."""
     tokens_trained: int = 0
+    """The tokens that this process has trained."""
     tokens_max: int | None = None
-    """The tokens of this process, and the core's limit on them."""
+    """The core's limit on `tokens_trained`."""
     dealt: list[Span] = field(default_factory=list)
+    """The blocks of data that the learner reads next."""
     begun: list[Span] = field(default_factory=list)
-    """The blocks of data that it reads next, and those that it has read last."""
+    """The blocks of data that the learner has read most recently."""
 
     def start(self) -> None:
         self.tokens_trained, self.tokens_max, self.dealt, self.begun = 0, None, [], []
@@ -227,7 +232,7 @@ class LearnerModel:
         return left > 0
 
     def receive(self, fragment: int) -> int:
-        """Overwrites a fragment; returns the tokens counted on the version before."""
+        """Installs a waiting state, and returns the tokens that were counted on the old version."""
         self.cut.discard(fragment)
         steps, tokens = self.steps[fragment], self.tokens[fragment]
         share, offered_steps, offered_tokens = self.keeps.pop(fragment, (0.0, 0, 0))
@@ -244,11 +249,12 @@ class LearnerModel:
 
     @property
     def complete(self) -> bool:
+        """Whether the learner holds every fragment."""
         return all(self.held)
 
     @property
     def rests(self) -> bool:
-        """Whether it begins no further step, but answers requests."""
+        """Whether the learner begins no further step. It still answers requests."""
         if self.tokens_max is not None and self.tokens_trained >= self.tokens_max:
             return True
         return self.is_paused or (self.steps_max is not None and min(self.steps) >= self.steps_max)
@@ -256,8 +262,12 @@ class LearnerModel:
 
 @dataclass
 class Machine:
-    """One host. `node` is None while it is down. `life` changes at each start and stop, which
-    cancels pending callbacks. While it is `stalled`, callbacks queue up in `backlog`."""
+    """One simulated host.
+
+    `node` is None while the machine is down. `life` changes at each start and stop, which cancels
+    pending callbacks. While the machine is `stalled`, callbacks queue up in `backlog`. While it is
+    `lying`, it serves wrong bytes.
+    """
 
     name: PeerId
     disk: Disk
@@ -278,18 +288,19 @@ class Machine:
     wake_at: float | None = None
     replica: list[State | None] = field(default_factory=list)
     newest: list[Record | None] = field(default_factory=list)
-    """The merges that are in memory, whether or not they are on the disk."""
+    """The newest merge of each fragment. It is in memory, whether or not it is on the disk."""
     shelf: dict[int, Contribution] = field(default_factory=dict)
+    """For each fragment, the contribution that waits to be pulled."""
     pulled: dict[RoundId, dict[PeerId, Contribution]] = field(default_factory=dict)
     merged: dict[RoundId, State] = field(default_factory=dict)
     catching_up: dict[int, int] = field(default_factory=dict)
-    """Fragment -> catch-ups under way."""
+    """The number of catch-ups under way for each fragment."""
     rotten: set[int] = field(default_factory=set)
     """Fragments whose state in memory is corrupted."""
     tokens_this_life: int = 0
     processed_before: int = 0
     offers: dict[tuple[int, str], Offer] = field(default_factory=dict)
-    """By fragment and part: what partners in gossip may fetch."""
+    """The vectors that gossip partners may fetch, by fragment and part."""
     received: dict[tuple[MixId, PeerId], float] = field(default_factory=dict)
     """Vectors fetched from gossip partners."""
     aggregated: dict[RoundId, Contribution] = field(default_factory=dict)
@@ -304,7 +315,7 @@ class Machine:
     """The key of the invite that its certificate shows."""
     conduct: Conduct = HONEST
     is_faulty: bool = False
-    """Whether it has ever misbehaved, so that it may count as faulty."""
+    """Whether the machine has ever misbehaved, in which case others may flag it."""
 
     @property
     def credential(self) -> Credential:
@@ -322,6 +333,7 @@ class Machine:
         self.stalled = self.learner.stalled = self.messages_waiting = 0
 
     def local(self, now: float) -> float:
+        """Returns what this machine's clock shows at the virtual time `now`."""
         return self.clock.shows(now)
 
     @property
@@ -330,7 +342,7 @@ class Machine:
         return self.node is not None and not self.stalled
 
     def admits(self, other: "Machine") -> bool:
-        """Whether its shell talks to the other one, by the orders that it has heard of."""
+        """Returns whether this machine talks to `other`, given the revocations that it knows of."""
         orders = self.node.state.orders if self.node and other is not self else None
         return orders is None or orders.revocation_of(other.name, other.invite) is None
 

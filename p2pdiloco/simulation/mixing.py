@@ -1,7 +1,7 @@
 """Simulates gossip's actions: exchanging, mixing and installing vectors.
 
-A vector is one number, and an outer gradient a draw of unit noise: enough to see whether the
-members keep their sum and how far they drift apart.
+A vector is represented by one number, and an outer gradient by a draw of unit noise. That is enough
+to see whether mixing preserves the members' sum, and how far they drift apart.
 """
 
 from p2pdiloco.protocol import actions, events
@@ -15,8 +15,11 @@ MIX_S = 0.02
 
 
 class Mixings:
-    """The gossip of a world. `values` maps each state's digest to its value, which is 0 at genesis.
-    `counted` records which ends counted each exchange, and when."""
+    """Executes the gossip actions of a world's nodes.
+
+    `values` maps each state's digest to its value, which is 0 at genesis. `counted` records which
+    partners counted each exchange, and when.
+    """
 
     def __init__(self, world: Runtime):
         self.world = world
@@ -28,6 +31,7 @@ class Mixings:
         return self.values.get(state.digest, 0.0)
 
     def open(self, machine: Machine, action: actions.OpenMix) -> None:
+        """Offers the state at the start of a round to the partners."""
         state = machine.replica[action.mix.fragment]
         assert state and state.version == action.mix.round, (machine.name, action, state)
         self._offer(machine, Offer(action.mix, action.partners, self.value(state)))
@@ -168,7 +172,7 @@ class Mixings:
         return sum(len(each) == 1 and since <= min(each.values()) < until for each in ends)
 
     def spread(self, fragment: int) -> float:
-        """Mean squared distance of the living members' starts to their mean."""
+        """Returns the mean squared distance of the running members' states from their mean."""
         values = [self.value(s) for m in self.world.learners if (s := m.replica[fragment])]
         mean = sum(values) / len(values)
         return sum((value - mean) ** 2 for value in values) / len(values)

@@ -1,7 +1,7 @@
 """Simulates the fallback and the evaluations with which a node checks unwitnessed work.
 
-The held-out loss is modelled: it falls with the merged tokens, with noise, and is high for good
-once a ruinous merge has gone into the model.
+The held-out loss comes from a formula. It falls with the merged tokens, with some noise, and stays
+high forever once a ruinous merge has entered the model. "Score" in public names means evaluate.
 """
 
 import copy
@@ -24,13 +24,15 @@ RUINED_LOSS = 6.0
 
 
 class ModelChecks:
+    """Executes the actions that keep a fallback, drop it, and evaluate a model."""
+
     def __init__(self, world: Runtime):
         self.world = world
         self.ruined: set[str] = set()
         """The digests of the records that were made to ruin the model."""
         self.num_trials = 0
         self.tokens_while_scoring = 0.0
-        """A real learner would not have trained these."""
+        """The tokens that real learners would not have trained, because they were evaluating."""
         self.failing: Counter[PeerId] = Counter()
         """How many of each machine's next evaluations fail."""
 
@@ -53,7 +55,8 @@ class ModelChecks:
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
 
     def _report(self, machine: Machine, scored: events.ModelScored) -> None:
-        """A hung learner answers nothing, and its evaluation fails when it is restarted."""
+        """Delivers an evaluation. If the learner hangs, the evaluation fails when it is
+        restarted."""
         if machine.learner.is_hung:
             failed = events.ModelScored(None, failure="the learner died")
             self.world.soon(machine, SCORE_S, partial(self._report, machine, failed))
@@ -61,11 +64,13 @@ class ModelChecks:
             self.world.handle(machine, scored)
 
     def is_ruined(self, head: Record | None) -> bool:
+        """Returns whether the lineage that ends at `head` contains a ruinous merge."""
         while head and self.ruined and head.digest not in self.ruined:
             head = self.world.records.get(head.parent)
         return head is not None and head.digest in self.ruined
 
     def _score(self, machine: Machine) -> events.ModelScored:
+        """Evaluates the machine's model by the formula, unless this evaluation is set to fail."""
         assert machine.node
         if self.failing[machine.name]:
             self.failing[machine.name] -= 1

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from p2pdiloco.protocol.ids import PeerId
 
 MBIT = 1e6 / 8
-"""Bytes per second."""
+"""One Mbit/s in bytes per second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +122,8 @@ class Network:
     # ---------------------------------------------------------------- timing
 
     def arrivals(self, sender: PeerId, receiver: PeerId) -> list[float]:
-        """Seconds until each copy of a message arrives: none when it is lost."""
+        """Returns the seconds until each copy of a message arrives. A lost message has
+        no copies."""
         rng, quality = self.rng, self.quality
         if not self.carries(sender, receiver) or rng.random() < quality.loss:
             return []

@@ -1,4 +1,4 @@
-"""Trials of a new run left alone until its end, with sleeps, hangs and changes of speed.
+"""Simulation runs of a new run that is left unattended, with sleeps, hangs and changes of speed.
 
 The first machine is the owner's node, which shares its host with the bootstrap peer.
 """
@@ -19,8 +19,9 @@ from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.model_check import TOO_SLOW
 
 OVERSHOOT_MAX = 1.1
-"""The most tokens, counted or not, that may be in all fragments of a final model, as a multiple of
-the run's. Work that a fault has cost one fragment is trained again, and the others get more."""
+"""The most tokens, counted or not, that a final model may have in its least trained fragment, as a
+multiple of the run's tokens. If a fault costs one fragment some work, that work is trained again,
+and so the other fragments get more."""
 RUN_S = (35.0, 60.0)
 """The time in which the members would train the run without faults."""
 STEP_S = (0.4, 0.8)
@@ -36,7 +37,7 @@ Schedule = Iterator[tuple[float, faults.Fault]]
 
 
 def run_night_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs a trial and returns the world at its end, or raises PromiseBroken."""
+    """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
     steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choices((2, 3, 4), (6, 3, 1))[0])]
     steps_s[rng.randrange(len(steps_s))] *= rng.choice((1, 1, 1 / 4, 20, 40))
@@ -87,8 +88,11 @@ def end_night(world: World, limit: float, friends_serve: bool = True) -> None:
 
 
 def await_end(world: World, limit: float, friends_serve: bool = True) -> None:
-    """Runs until the end, and checks the final models. Friends who finish without the owner keep
-    serving theirs, or else switch their machines off."""
+    """Runs until the end, and checks the final models.
+
+    With `friends_serve`, members who finish without the owner keep serving their model. Otherwise
+    they switch their machines off.
+    """
     if friends_serve:
         _serve(world)
     run_until(world, limit, partial(_has_ended, world))
@@ -111,7 +115,7 @@ def check_overshoot(world: World, machine: Machine) -> None:
 
 
 def _outages(rng: random.Random, host: Sequence[PeerId], run_s: float) -> Schedule:
-    """Draws one host's outages, one after the other. Its first node has the learner."""
+    """Draws consecutive outages of one host. The host's first node is the one with a learner."""
     at = FAULTS_FROM_S
     for _ in range(rng.choice((0, 1, 1, 2))):
         at += rng.uniform(1, run_s)
@@ -138,9 +142,10 @@ def _hurry(world: World) -> None:
 
 
 def _watch(world: World, has_slow_links: bool) -> None:
-    """Checks that nobody refuses work, since all are honest. On slow links it may miss its time.
+    """Checks periodically that no node refuses another's work, and corrects the wall clocks.
 
-    This also corrects the wall clocks.
+    All nodes are honest, so the only valid refusal is that the work arrived too late over a slow
+    link.
     """
     world.at(world.now + WATCH_S, partial(_watch, world, has_slow_links))
     for machine in world.up:
@@ -168,8 +173,10 @@ def _serve(world: World) -> None:
 
 
 def _has_ended(world: World) -> None:
-    """Checks that all have finished, or say whom they wait for, and that the owner and those who
-    still serve agree."""
+    """Checks that every node has finished or says whom it waits for.
+
+    Nodes that still serve must have the bootstrap peer's model.
+    """
     for machine in world.machines.values():
         ending = machine.node.ending if machine.node else None
         if ending is None:

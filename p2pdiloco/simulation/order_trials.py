@@ -1,6 +1,7 @@
-"""Trials from protocol 4 on: random faults in robust runs and during orders.
+"""Simulation runs for protocol 4 and later: random faults in robust runs and during orders.
 
-Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
+Each run raises PromiseBroken on a violation. After every event, the checkers also verify that no
+honest member is flagged.
 """
 
 import random
@@ -49,7 +50,7 @@ ORDER_AT_S = 25.0
 OUTAGES_FROM_S, OUTAGES_UNTIL_S = 15.0, 40.0
 """All outages together are shorter than the time for which the end waits for a silent member."""
 OUT_S = 60.0
-"""Time allowed from the last outage until every member shuts out a revoked one."""
+"""The time allowed from the last outage until every member shuts out a revoked member."""
 WATCHED_S = 15.0
 END_S = 300.0
 """Time allowed from the last outage, or from the end if that is later, until all are finished."""
@@ -57,7 +58,7 @@ END_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A trial's result; `took_s` is the time from the cause until what the trial waits for."""
+    """The result of a simulation run. `took_s` is the time from the cause to its awaited effect."""
 
     world: World
     took_s: float
@@ -152,6 +153,7 @@ def run_revocation_trial(seed: int, strategy: str = "adaptive") -> Outcome:
 
 
 def is_shut_out(world: World, revoked: Machine) -> None:
+    """Checks that no running node admits the revoked machine."""
     for machine in world.machines.values():
         if machine is not revoked and machine.node and machine.admits(revoked):
             raise world.checkers.broken(machine.name, f"it admits the revoked {revoked.name}")
@@ -184,6 +186,7 @@ def run_amendment_trial(seed: int, strategy: str = "adaptive") -> World:
 
 
 def _is_in_force(world: World, amendment: Amendment) -> None:
+    """Checks that every learner and the newest record of every fragment follow `amendment`."""
     for machine in world.learners:
         chains = [register.chain for register in world.node(machine.name).state.registers]
         named = {amendment_of(c.head.amendment) if c and c.head else None for c in chains}

@@ -13,6 +13,7 @@ COURIER_S = 5.0
 
 
 def order_log(orders: Iterable[Order] = ()) -> OrderLog:
+    """Returns a log of the simulated owner's orders that starts with `orders`."""
     log = OrderLog(RUN_ID, OWNER, KeyedSigner(OWNER).verify)
     for order in orders:
         log.add(order)
@@ -20,19 +21,25 @@ def order_log(orders: Iterable[Order] = ()) -> OrderLog:
 
 
 class Owner:
+    """The owner of a simulated run."""
+
     def __init__(self, world: Runtime):
         self.world = world
         self.log = order_log()
 
     def issue(self, body: OrderBody) -> Order:
+        """Signs an order and begins to deliver it."""
         order = self.log.issue(body, self.world.now, KeyedSigner(OWNER).sign)
         self.world.tell(OWNER, f"orders {body}")
         self._deliver()
         return order
 
     def _deliver(self) -> None:
-        """Tries until one node has the log: the observer, or without one any member that the
-        bootstrap peer reaches. All others depend on gossip."""
+        """Retries until one node has all orders. The other nodes learn of them by gossip.
+
+        That node is the observer. Without an observer, it is any member that the bootstrap peer
+        reaches.
+        """
         world = self.world
         takers = [
             machine

@@ -14,9 +14,9 @@ from p2pdiloco.protocol.ledger import Totals
 class FragmentSight:
     """A node's state of one fragment.
 
-    `head` is the digest of the newest merge record, at version 0 that of the genesis state; `state`
-    that of anchor and momentum, None if it could not be read at the same moment as `head`.
-    `tokens_total` are the tokens of all merges in the lineage.
+    `head` is the digest of the newest merge record, or of the genesis state at version 0. `state`
+    is the digest of the anchor and momentum, or None if it could not be read at the same moment as
+    `head`. `tokens_total` counts the tokens of all merges in the lineage.
     """
 
     version: int
@@ -29,8 +29,8 @@ class FragmentSight:
 class Sight:
     """One observation of a node.
 
-    `at` is in seconds on the observer's clock, and `life` counts the node's starts. A missing
-    fragment is None. `steps` counts inner steps and may reset at a restart.
+    `at` is in seconds on the clock of whoever observes, and `life` counts the node's starts. A
+    missing fragment is None. `steps` counts inner steps, and may reset at a restart.
     """
 
     name: str
@@ -46,8 +46,10 @@ class Sight:
 
 
 def identical_states(known: MutableMapping[tuple[int, str], str], sight: Sight) -> str | None:
-    """At the same record of the same fragment every replica holds the same state, at any time.
-    `known` remembers what was seen, by fragment and head."""
+    """Checks that all replicas that have ever been at the same record held the same state there.
+
+    `known` remembers the states seen so far, by fragment and head.
+    """
     for p, held in enumerate(sight.fragments):
         if held and held.state and known.setdefault((p, held.head), held.state) != held.state:
             return f"fragment {p} v{held.version}: the same record, another state"
@@ -55,7 +57,7 @@ def identical_states(known: MutableMapping[tuple[int, str], str], sight: Sight) 
 
 
 def one_lineage(sights: Sequence[Sight]) -> str | None:
-    """Nodes at the same version have the same head record."""
+    """Checks that nodes at the same version have the same head record."""
     heads: dict[tuple[int, int], str] = {}
     for sight in sights:
         for p, held in enumerate(sight.fragments):
@@ -65,7 +67,10 @@ def one_lineage(sights: Sequence[Sight]) -> str | None:
 
 
 def on_one_chain(sights: Sequence[Sight], parents: Mapping[str, str]) -> str | None:
-    """All heads of a fragment lie on the heaviest chain. `parents` maps digest to parent."""
+    """Checks that all heads of a fragment lie on the heaviest chain.
+
+    `parents` maps each record's digest to that of its parent.
+    """
     for p, column in enumerate(_columns(sights)):
         missing = [name for name, held in column if held is None]
         if missing:
@@ -84,7 +89,7 @@ def on_one_chain(sights: Sequence[Sight], parents: Mapping[str, str]) -> str | N
 
 
 def one_head(sights: Sequence[Sight]) -> str | None:
-    """Everybody has settled, all on the same records."""
+    """Checks that all nodes have settled on the same records."""
     for p, column in enumerate(_columns(sights)):
         if len({held.head if held else None for _, held in column}) > 1:
             versions = {name: held.version if held else None for name, held in column}
@@ -97,7 +102,7 @@ def one_head(sights: Sequence[Sight]) -> str | None:
 
 
 def ledger_adds_up(sight: Sight) -> str | None:
-    """Every token that was processed has one fate per fragment."""
+    """Checks that every processed token has exactly one outcome per fragment."""
     tokens = sight.tokens
     fates = (*tokens.rejected.values(), *tokens.lost.values(), tokens.merged, tokens.pending)
     if not tokens.adds_up or min(fates) < 0:
@@ -106,7 +111,7 @@ def ledger_adds_up(sight: Sight) -> str | None:
 
 
 def no_token_vanishes(before: Sight, after: Sight) -> str | None:
-    """The count of processed tokens never falls, except at a restart."""
+    """Checks that the count of processed tokens never falls, except at a restart."""
     earlier, later = before.tokens.processed, after.tokens.processed
     if before.life == after.life and later < earlier:
         return f"{earlier} tokens had been processed, now {later}"
@@ -114,7 +119,7 @@ def no_token_vanishes(before: Sight, after: Sight) -> str | None:
 
 
 def ledger_meets_records(sight: Sight, merged: int) -> str | None:
-    """A node's count of merged tokens matches the records of the lineage."""
+    """Checks that a node's count of merged tokens matches the records of the lineage."""
     if sight.tokens.merged != merged:
         return (
             f"the records say that {merged} of its tokens are merged, its ledger says "
@@ -124,8 +129,10 @@ def ledger_meets_records(sight: Sight, merged: int) -> str | None:
 
 
 def ledgers_meet_lineage(sights: Sequence[Sight]) -> str | None:
-    """The ledgers' merged tokens add up to the lineage's. `sights` must cover every node that ever
-    took part, all on one head."""
+    """Checks that the merged tokens in all ledgers add up to the tokens in the lineage.
+
+    `sights` must cover every node that ever took part, and all must be at the same head.
+    """
     merged = sum(sight.tokens.merged for sight in sights)
     total = sum(
         max((held.tokens_total for _, held in column if held), default=0)
@@ -140,7 +147,7 @@ def ledgers_meet_lineage(sights: Sequence[Sight]) -> str | None:
 
 
 def moved_on(before: Sequence[Sight], after: Sequence[Sight]) -> str | None:
-    """Every fragment has advanced to a newer version."""
+    """Checks that every fragment has advanced to a newer version."""
     for p, (old, new) in enumerate(zip(_newest(before), _newest(after), strict=True)):
         if new <= old:
             return f"fragment {p} was not merged: it is still at v{new}"
@@ -148,7 +155,7 @@ def moved_on(before: Sequence[Sight], after: Sequence[Sight]) -> str | None:
 
 
 def kept_training(before: Sight, after: Sight, steps_min: float) -> str | None:
-    """The learner did not block between two observations without a restart."""
+    """Checks that the learner took `steps_min` steps between two observations, or was restarted."""
     steps = after.steps - before.steps
     if before.life == after.life and steps < steps_min:
         passed_s = after.at - before.at
@@ -159,12 +166,12 @@ def kept_training(before: Sight, after: Sight, steps_min: float) -> str | None:
 
 
 def at_most(what: str, count: float, most: float) -> str | None:
-    """A bound holds."""
+    """Checks that `count` does not exceed `most`."""
     return f"{count:g} {what}, at most {most:g} were promised" if count > most else None
 
 
 def taken_in_turns(merges: Mapping[str, int], names: Iterable[str], tolerance: float) -> str | None:
-    """Each member's merge count is within the relative `tolerance` of the mean."""
+    """Checks that each member's merge count is within the relative `tolerance` of the mean."""
     counts = {name: merges.get(name, 0) for name in names}
     mean = sum(counts.values()) / len(counts)
     for name, count in counts.items():
@@ -177,7 +184,7 @@ def taken_in_turns(merges: Mapping[str, int], names: Iterable[str], tolerance: f
 
 
 def _columns(sights: Sequence[Sight]) -> list[list[tuple[str, FragmentSight | None]]]:
-    """By fragment, what each node holds of it."""
+    """Returns, for each fragment, every node's name and state of that fragment."""
     num = len(sights[0].fragments) if sights else 0
     return [[(sight.name, sight.fragments[p]) for sight in sights] for p in range(num)]
 

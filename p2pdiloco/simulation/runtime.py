@@ -37,7 +37,7 @@ from p2pdiloco.strategies.settings import sync_times_of
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
 GENESIS_DONOR = PeerId("genesis-donor")
-"""The bootstrap peer. It is one of the machines only if it observes."""
+"""The bootstrap peer. It is one of the machines only if it runs an observer."""
 STEP_TOKENS = 512
 TOKENS_PER_STEP = (STEP_TOKENS // 4, STEP_TOKENS // 2, STEP_TOKENS)
 STALL_S = 1.0
@@ -48,7 +48,7 @@ DRIFT = 0.03
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Swarm:
-    """The machines and the run spec."""
+    """The settings of a simulation: its machines, their network, and the run spec."""
 
     num_machines: int
     num_fragments: int = 3
@@ -67,7 +67,8 @@ class Swarm:
     state_bytes: int = 1_000_000
     """Size of one fragment's full state."""
     quiet_steps: int = 1
-    """Steps batched into one event while no request is pending. Counters lag by as many."""
+    """The number of steps that are simulated as one event while no request is pending. The counters
+    lag by that many steps."""
     persist_s: float = 2.0
     """Interval between saves of the ledger."""
     discovery_s: float = 15.0
@@ -75,7 +76,7 @@ class Swarm:
     gossip: GossipPlan | None = None
     """If set, the swarm gossips and has no synchronizer."""
     blocks: bool = False
-    """Whether it is synchronous DiLoCo."""
+    """Whether the run is synchronous DiLoCo, in which learners block during a merge."""
     mixes_below_quorum: bool = False
     adaptive: Payloads | None = None
     """If set, rounds adapt, nodes know their uplinks, and sparse payloads vary in size."""
@@ -84,7 +85,8 @@ class Swarm:
     rolls_out: bool = False
     """Whether learners wait for the merge after H steps, as in an RL run."""
     takes_orders: bool = False
-    """Protocol 4, which the settings below need. Members leave once they are finished."""
+    """Whether the run has protocol 4, which the settings below need. Members then leave once they
+    are finished."""
     is_robust: bool = False
     end_tokens: int | None = None
     autoscales: bool = False
@@ -94,13 +96,14 @@ class Swarm:
     wait_for: int = 0
     """Protocol 8: the machines that must be ready before any takes a step."""
     invites: tuple[str, ...] = ()
-    """Labels for the first machines. Those with the same share an invite; others have their own."""
+    """The invite labels of the first machines. Equal labels share an invite, and every machine
+    without a label has its own invite."""
     has_observer: bool = False
     """Whether the bootstrap peer runs a node, beside `num_machines`."""
     deals_data: bool = False
     """With `autoscales`: whether the members share out one shard of data."""
     slack_steps: int = 0
-    """If this is set, each learner puts rounds off by a random number of steps up to it."""
+    """If this is set, each learner delays rounds by a random number of steps, up to this many."""
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
@@ -176,6 +179,8 @@ def _new_run() -> RunSpec:
 
 
 class Runtime(ABC):
+    """Owns the virtual time, the event queue, the network and the machines."""
+
     def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
         self.seed = seed
         self.swarm = swarm
@@ -253,14 +258,17 @@ class Runtime(ABC):
         self.at(self.now + delay_s, fire)
 
     def compute(self, machine: Machine, duration_s: float, done: Callable[[], None]) -> None:
+        """Calls `done` after a computation, which takes longer on a machine that is slowed down."""
         self.soon(machine, duration_s * machine.slowdown, done)
 
     def tell(self, who: str, text: str) -> None:
+        """Writes a line to the trace, if there is one."""
         if self.trace:
             self.trace(self.now, who, text)
 
     @property
     def up(self) -> list[Machine]:
+        """The machines whose node is running."""
         return [m for m in self.machines.values() if m.node]
 
     @property

@@ -84,7 +84,7 @@ def draw_schedule(
     num_faults: int,
     kinds: Sequence[tuple[int, Draw]] = KINDS,
 ) -> list[tuple[float, Fault]]:
-    """Faults that all end before `end`, ascending by the moment when they begin."""
+    """Draws faults that all end by `end`. Returns them with their start times, in that order."""
     schedule: list[tuple[float, Fault]] = []
     for _ in range(num_faults):
         at = rng.uniform(start, end - DURATION_MIN_S)
@@ -96,7 +96,7 @@ def draw_schedule(
 
 
 def inflict(world: World, schedule: Sequence[tuple[float, Fault]]) -> float:
-    """Puts the faults on the world's heap; returns when the last one ends."""
+    """Schedules the faults in the world, and returns the time at which the last one ends."""
     last = 0.0
     for at, fault in schedule:
         world.at(at, partial(_begin, world, fault))

@@ -1,7 +1,7 @@
-"""Trials in which a partition outlasts the end of a run, and the replays after it are slow.
+"""Simulation runs in which a partition outlasts the end of a run, and later replays are slow.
 
-The swarm is that of `night.py`. Each side ends with a model of its own. When they meet again, a
-second partition or a crash may interrupt the side that has to change its lineage.
+The swarm is built by `night.py`. Each side ends with a model of its own. When the sides meet again,
+a second partition or a crash may interrupt the side that has to change its lineage.
 """
 
 import random
@@ -22,7 +22,7 @@ INTERRUPTED_AFTER_S = (2.0, 30.0)
 
 
 def run_split_end_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs a trial and returns the world at its end, or raises PromiseBroken."""
+    """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
     steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choices((2, 3, 4), (4, 4, 1))[0])]
     run_s = rng.uniform(*RUN_S)

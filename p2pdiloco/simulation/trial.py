@@ -1,4 +1,4 @@
-"""Injects faults drawn from a seed, and checks that the swarm recovers."""
+"""Simulation runs that inject faults drawn from a seed, and check that the swarm recovers."""
 
 import random
 from collections.abc import Callable
@@ -16,10 +16,12 @@ from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
 FAULTS_BEGIN_S = 8.0
 FAULTS_END_S = 45.0
 RESUME_S = 30.0
-"""Time allowed after the last fault until all nodes train on one lineage and each fragment has
-merged again: one synchronizer timeout plus a round. Missing states must fit through the donors'
-uplinks, so they are at most 1.6 MB. (At 8 MB, four members that fetch four fragments from one DSL
-line take longer.)"""
+"""The time allowed after the last fault until all nodes train on one lineage and each fragment has
+merged again. It covers one synchronizer timeout plus a round.
+
+Missing states must fit through the donors' uplinks in that time, so simulated states are at most
+1.6 MB. At 8 MB, four members that fetch four fragments from one DSL line would take longer.
+"""
 ADAPTIVE_RESUME_S = 120.0
 """Faults make merges slow, and slow merges lengthen an adaptive run's period and timeout."""
 WATCHED_S = 10.0
@@ -27,14 +29,14 @@ WATCHED_S = 10.0
 SETTLE_S = 15.0
 TERMS_MIN = 8
 SHARE_MAX = 0.8
-"""Largest share of the merges by one machine, checked from `TERMS_MIN` terms on, since with fewer
-one may get all by chance. Fair elections stay below 0.7."""
+"""The largest share of the merges that one machine may make. Fair elections stay below 0.7. The
+check needs `TERMS_MIN` terms, because in fewer one machine may win them all by chance."""
 STEP_S = 1.0
-"""Interval between recovery checks, which let a trial end before its time limit."""
+"""The interval between recovery checks, which let a simulation run end before its time limit."""
 
 
 def run_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs a trial and returns the world at its end, or raises PromiseBroken."""
+    """Runs one seed with fixed rounds, and returns the world at its end or raises PromiseBroken."""
     rng = random.Random(seed)
     payload_bytes = rng.choice((30_000, 200_000))
     swarm = Swarm(
@@ -58,7 +60,7 @@ def run_trial(seed: int, trace: Trace | None = None) -> World:
 
 
 def run_adaptive_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs a trial with adaptive rounds, kept steps, a slow member, and often two stages."""
+    """Runs one seed with adaptive rounds, kept steps, a slow member, and often two-stage merges."""
     rng = random.Random(seed)
     swarm = Swarm(
         num_machines=rng.randint(3, 7),
@@ -93,7 +95,7 @@ COPIES_MAX = 10
 
 
 def run_large_trial(seed: int) -> World:
-    """Runs a trial on a large swarm, and also checks the load on the synchronizers' uplinks."""
+    """Runs one seed on a large swarm, and also checks the load on the synchronizers' uplinks."""
     rng = random.Random(seed)
     world = World(seed, LARGE)
     world.start_all()
@@ -133,20 +135,20 @@ MIXES: tuple[tuple[Topology, Topology | None, bool], ...] = (
     (everybody, PAIRS, False),
     (hypercube, everybody, True),
 )
-"""Mix1, Mix2, and whether that ends by a quorum."""
+"""The gossip variants: the topologies of Mix1 and Mix2, and whether Mix2 ends by a quorum."""
 MIXED_S = 60.0
 """Time allowed after the last fault until every node has mixed again. It spans several rounds,
 since a partner may be in cooldown or missing (one of five in a hypercube mixes only every third
 round)."""
 ONE_SIDED_MAX = 0.25
-"""Share of the exchanges that one end alone counts, while messages are lost and machines die."""
+"""The largest share of exchanges that only one partner counts, in a run with faults."""
 SPREAD_MAX = 60.0
 """Limit on disagreement after the last fault, in units of one round's drift. Pairs settle at 3 (a
 tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds."""
 
 
 def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs a trial on a swarm that gossips."""
+    """Runs one seed on a swarm that gossips."""
     rng = random.Random(seed)
     mix1, mix2, by_quorum = rng.choice(MIXES)
     swarm = Swarm(

@@ -36,6 +36,8 @@ EPOCH_S = 1.8e9
 
 
 class World(DataPlane):
+    """A complete simulation: nodes, learners, the owner and the checkers, in virtual time."""
+
     def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
         super().__init__(seed, swarm, trace)
         self.training = Training(self)
@@ -94,11 +96,12 @@ class World(DataPlane):
             self.soon(machine, LEARNER_START_S, lambda: self.training.start(machine))
 
     def start_all(self, spread_s: float = 1.0) -> None:
+        """Starts every machine at a random time within the first `spread_s` seconds."""
         for machine in self.machines.values():
             self.at(self.rng.uniform(0, spread_s), partial(self.start, machine))
 
     def crash(self, machine: Machine) -> None:
-        """kill -9: the memory is gone, the disk stays as it was last written."""
+        """Kills the daemon. Its memory is lost, and its disk stays as it was last written."""
         if machine.node:
             self.tell(machine.name, "crashes")
             self._down(machine)
@@ -142,6 +145,7 @@ class World(DataPlane):
         self._reschedule_wake(machine)
 
     def read_clock(self, machine: Machine) -> None:
+        """Tells the node the wall-clock time, unless it is down or stalled."""
         if machine.answers:
             self.handle(machine, events.ClockRead(EPOCH_S + self.now))
 
@@ -155,7 +159,7 @@ class World(DataPlane):
         self._reschedule_wake(machine)
 
     def settle(self) -> None:
-        """Asks every living node to reach the newest heads and stay there."""
+        """Asks every running node to reach the newest heads and stay there."""
         for machine in self.up:
             self.handle(machine, events.SettleAsked())
 
@@ -168,7 +172,7 @@ class World(DataPlane):
         self.last_seen[machine.name] = self.now
 
     def _config(self, machine: Machine) -> NodeConfig:
-        """Returns the daemon's config, but for the sizes and partners that the swarm chooses."""
+        """Returns the config that the daemon would use, with the swarm's own sizes and partners."""
         return replace(
             config_from_spec(self.swarm.spec, RUN_ID, machine.name),
             name=machine.name,
@@ -230,7 +234,8 @@ class World(DataPlane):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
 
     def _leave_if_finished(self, machine: Machine) -> None:
-        """A node stays for a learner that has yet to take the final model, as for a script."""
+        """Stops a finished node, unless its learner, like a script, has yet to take the final
+        model."""
         is_finished = machine.node and machine.node.condition is Condition.FINISHED
         if is_finished and not machine.learner.stalled:
             self.checkers.finished(machine)
@@ -343,6 +348,7 @@ class World(DataPlane):
         self.write(machine, partial(setattr, machine.disk, "orders", orders))
 
     def send(self, machine: Machine, peer: PeerId, message: Message) -> None:
+        """Sends a message, which the network may lose, delay or duplicate."""
         receiver, rewrite = self.machines.get(peer), machine.conduct.rewrite
         if receiver and machine.admits(receiver):
             message = rewrite(message) if rewrite else message
