@@ -9,9 +9,9 @@ from p2pdiloco_daemon.attach.swarm import Swarm, attach
 
 
 class SwarmCallback(TrainerCallback):  # type: ignore[misc]
-    """Attaches while `train()` runs, and stops it when the run is finished.
+    """Attaches the model while `train()` runs, and stops the training when the run is finished.
 
-    It takes the arguments of `attach` other than the model and the optimizer.
+    The callback takes all arguments of `attach` except the model and the optimizer.
     """
 
     def __init__(self, invite: str | None = None, **options: Any) -> None:
@@ -54,6 +54,7 @@ class SwarmCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
-        """Leaves after an early stop. An earlier, better checkpoint in the model stays there."""
+        """Leaves after an early stop. If the trainer has loaded a better checkpoint,
+        that is kept."""
         if self.swarm:
             self.swarm.close()

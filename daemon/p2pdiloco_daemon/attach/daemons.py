@@ -1,4 +1,4 @@
-"""The daemons that a script starts, which notice when it ends in any way."""
+"""Starts and stops a script's daemons, which notice when the script ends for any reason."""
 
 import logging
 import re
@@ -15,10 +15,10 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
 
 LEAVE_S = 10.0
-"""A daemon promises to be out within this time."""
+"""A daemon promises to exit within this time after it is asked to."""
 
 WARNINGS_MAX = 20
-"""Kinds of warnings that a script's user is shown. The status page has all that still apply."""
+"""The most kinds of warning that a script's user sees. The status page lists all current ones."""
 
 _POLL_S = 0.05
 _DRAIN_S = 0.1
@@ -28,9 +28,10 @@ logger = logging.getLogger("p2pdiloco.daemon")
 
 
 class OwnDaemon:
-    """Runs `p2pdiloco ARGUMENTS`. Its output goes to the logger `p2pdiloco.daemon`, at DEBUG.
+    """A daemon that this script has started with `p2pdiloco ARGUMENTS`.
 
-    Its own session keeps Ctrl-C away.
+    Its output goes to the logger `p2pdiloco.daemon` at level DEBUG. The daemon runs in its own
+    session, so Ctrl-C in the terminal does not reach it.
     """
 
     def __init__(self, arguments: Sequence[str]) -> None:
@@ -47,11 +48,11 @@ class OwnDaemon:
 
     @property
     def invite(self) -> str | None:
-        """A bootstrap peer's invite, once it serves."""
+        """The invite that a bootstrap peer reports once it is serving. Until then it is None."""
         return self._command.invite
 
     def why_ended(self) -> str | None:
-        """Returns None while it runs."""
+        """Returns why the daemon has ended, or None while it is running."""
         if (code := self._process.poll()) is None:
             return None
         self.release()
@@ -67,7 +68,7 @@ class OwnDaemon:
         return "\n".join([first + hint, *others])
 
     def release(self) -> None:
-        """Lets go of it. Once no process holds it any more, it leaves."""
+        """Releases this process's hold on the daemon, which leaves once no process holds it."""
         self._command.release()
 
     def take_warnings(self) -> list[str]:
@@ -79,7 +80,7 @@ class OwnDaemon:
         self._process.terminate()
 
     def wait(self) -> None:
-        """Waits for a daemon that is leaving, and kills one that hangs."""
+        """Waits for a daemon that is leaving, and kills it after `LEAVE_S`."""
         try:
             self._process.wait(LEAVE_S)
         except subprocess.TimeoutExpired:
@@ -108,7 +109,7 @@ class OwnDaemon:
 
 
 def user_of(directory: Path) -> str | None:
-    """Says which daemon runs in the directory, if one does."""
+    """Returns a sentence about the daemon that is using the directory, or None if there is none."""
     try:
         lock_directory(directory).close()
     except DirectoryInUseError as error:

@@ -16,8 +16,10 @@ class _Signal(IntEnum):
 
 
 class Group:
-    """The ranks of a script, led by rank 0. Every rank must make the same calls of `lead` and
-    `shared`."""
+    """The ranks of a script, led by rank 0.
+
+    Every rank must make the same calls of `lead` and `shared`, in the same order.
+    """
 
     def __init__(self) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
@@ -34,7 +36,8 @@ class Group:
         return self._tensors
 
     def lead(self, work: Callable[[], int | None]) -> int:
-        """Calls `work` on rank 0. Every rank gets its answer, or its P2PDilocoError."""
+        """Calls `work` on rank 0. Every rank gets the result, or an error if it raised
+        P2PDilocoError."""
         ranks = self._ranks
         if ranks is None:
             return work() or 0
@@ -50,7 +53,7 @@ class Group:
         return answer
 
     def shared(self, data: bytes) -> bytes:
-        """Returns the bytes of rank 0."""
+        """Returns, on every rank, the bytes that rank 0 has passed."""
         return self._ranks.shared_bytes(data) if self._ranks else data
 
     def _follow(self, ranks: Ranks) -> int:

@@ -33,7 +33,7 @@ from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_director
 
 POLL_S = 0.05
 TELL_S = 10.0
-"""The reason for a wait is shown after this long, and then at most this often."""
+"""The reason for a wait is first shown after this long, and then at most this often."""
 
 T = TypeVar("T")
 
@@ -51,8 +51,11 @@ class AttachRequest:
     say: Callable[[str], None]
 
     def repeats(self, earlier: "AttachRequest") -> bool:
-        """Whether it asks for the same node, as a notebook's cell that is run again does. In a
-        script, a further model is a further member."""
+        """Returns whether this request asks for the same node as `earlier`.
+
+        That happens when a notebook cell is run again. In a script, another model with the same
+        invite is another member.
+        """
         if self.directory or earlier.directory:
             return self.directory == earlier.directory
         is_same_run = (self.invite, self.start) == (earlier.invite, earlier.start)
@@ -61,8 +64,11 @@ class AttachRequest:
 
 
 class Membership:
-    """A script's membership in a run, set up by `join`. All but `spec`, `state` and `tensors`
-    exists on rank 0 only."""
+    """A script's membership in a run, which `join` sets up.
+
+    Every rank has `spec`, `state` and `tensors`. The link, the leader and the daemons exist only on
+    rank 0.
+    """
 
     spec: RunSpec
     state: MatchedState
@@ -71,7 +77,7 @@ class Membership:
     def __init__(self, request: AttachRequest, group: Group) -> None:
         self.invite = request.invite
         self.has_overwritten = False
-        """Whether the model had other weights than the run."""
+        """Whether joining replaced weights of the model that differed from the run's."""
         self.link: NodeLink | None = None
         self.leader: Leader | None = None
         self._request = request
@@ -120,11 +126,14 @@ class Membership:
             )
 
     def await_start(self) -> None:
-        """Returns once the run has started. Each wait is short, since the other ranks' time out."""
+        """Returns once the run has started. It waits in short turns, or other ranks
+        would time out."""
         while self.spec.sync.wait_for and self._group.lead(self._is_held):
             pass
 
     def _is_held(self) -> bool:
+        """Serves the node briefly if the run has not started yet, and returns whether
+        that is so."""
         leader = self.leader
         assert leader
         leader.is_held = not (leader.counts_steps or leader.is_finished)
@@ -154,8 +163,10 @@ class Membership:
             daemon.release()
 
     def leave(self) -> None:
-        """Leaves, and waits for the daemons that this script started, unless the bootstrap peer
-        stays."""
+        """Leaves the run, and waits for the daemons that this script has started to exit.
+
+        The bootstrap peer may stay for the other members.
+        """
         try:
             if self.leader:
                 self.leader.hang_up(flush=True)
@@ -195,6 +206,8 @@ class Membership:
         return self.leader.has_model
 
     def _wait(self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
+        """Polls `result` until it returns a value. `reason` tells the user what is
+        being awaited."""
         told = None
         while not (value := result()):
             if (now := time.monotonic()) > self._deadline:

@@ -26,7 +26,10 @@ FIRST_STEP_S = 0.1
 
 
 class Leader:
-    """Rank 0's link to the node. `say` prints for the user. Only `linger` and `wait` block."""
+    """Rank 0's side of the connection to the node.
+
+    `say` shows a line to the user. Only `linger` and `wait` block.
+    """
 
     def __init__(
         self, link: NodeLink, tensors: FragmentAccess, device: str, say: Callable[[str], None]
@@ -48,7 +51,7 @@ class Leader:
         self._last_step_s = FIRST_STEP_S
         self._stall_s = 0.0
         self._num_unmerged = 0
-        """The steps that no session counts: those of a lost one, and those taken without one."""
+        """The steps that no session counts, because their session was lost or there was none."""
         self._problem: str | None = None
         """The last problem shown to the user, while there is no node."""
 
@@ -58,7 +61,7 @@ class Leader:
 
     @property
     def counts_steps(self) -> bool:
-        """Whether a step would count now."""
+        """Whether the node would count a step that is taken now."""
         return bool(self._session and self._session.counts_steps)
 
     @property
@@ -67,6 +70,7 @@ class Leader:
         return self._session.server.num_merges if self._session else 0
 
     def adopt(self, attachment: Attachment) -> None:
+        """Begins a session on a new connection, and tells the node that the learner is ready."""
         self.page_url = attachment.page_url
         self._session = _Session(attachment, self._tensors, self._say)
         with suppress(EOFError):  # the next call notices it too
@@ -74,12 +78,14 @@ class Leader:
             self._session.control.post(messages.Ready(size, self._device, self._num_steps))
 
     def go_on_with(self, tensors: FragmentAccess) -> None:
+        """Switches to other tensors, as when rank 0 must finish without the other ranks."""
         self._tensors = tensors
         if self._session:
             self._session.local.tensors = tensors
 
     def wait(self, timeout_s: float) -> None:
-        """Serves the node without a step, after waiting for a command from it."""
+        """Waits up to `timeout_s` for a command, and then serves the node without
+        counting a step."""
         if self._session:
             with suppress(EOFError):
                 self._session.control.wait(timeout_s)
@@ -89,7 +95,8 @@ class Leader:
         self._step_started = time.perf_counter()
 
     def after_steps(self, num_steps: int, tokens: int, loss: float, learning_rate: float) -> float:
-        """Counts the steps since the last call, serves the node, and returns a step's seconds."""
+        """Counts the steps since the last call, serves the node, and returns the
+        seconds per step."""
         ended = time.perf_counter()
         steps_s = self._without_pause(ended - self._step_started, num_steps)
         self._num_steps += num_steps
@@ -114,7 +121,10 @@ class Leader:
             self.wait(POLL_S)
 
     def tell_unmerged(self, num_uncounted: int) -> None:
-        """Reports unmerged steps on leaving. `num_uncounted` came after `after_steps`."""
+        """Tells the user, on leaving, how many of the last steps were not merged.
+
+        `num_uncounted` is the number of steps since the last call of `after_steps`.
+        """
         total = self._num_steps + num_uncounted
         pending = self._session.num_pending if self._session else 0
         if num := min(total, pending + self._num_unmerged + num_uncounted):
@@ -124,6 +134,7 @@ class Leader:
             )
 
     def hang_up(self, *, flush: bool) -> None:
+        """Ends the session. With `flush`, it first sends the messages that are still queued."""
         if session := self._session:
             self._session = None
             if flush:
@@ -132,12 +143,16 @@ class Leader:
             session.connection.close()
 
     def _without_pause(self, steps_s: float, num_steps: int) -> float:
-        """Returns the step time without a one-off pause, such as an evaluation or an idle notebook.
-        It counts only if the next step is as slow."""
+        """Returns the time of the steps, without a one-off pause such as an evaluation or idle
+        time.
+
+        A sudden slowdown counts only if the next steps are slow too.
+        """
         usual_s, self._last_step_s = self._last_step_s * num_steps, steps_s / num_steps
         return usual_s if steps_s > max(STILL_MIN_S, STILL_STEPS * usual_s) else steps_s
 
     def _serve(self, expected_s: float) -> None:
+        """Answers the node's commands, or tries to attach again if the connection is lost."""
         if self._session is None:
             if not self.is_finished:
                 self._reattach()
@@ -180,7 +195,8 @@ class Leader:
 
 
 class _Session:
-    """One attachment. Its counters start at zero, as the node expects of a new learner."""
+    """One connection to the node. Its counters start at zero, as the node expects of a
+    new learner."""
 
     def __init__(
         self, attachment: Attachment, tensors: FragmentAccess, say: Callable[[str], None]

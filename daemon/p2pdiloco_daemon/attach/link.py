@@ -27,18 +27,18 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader
 
 LOCK_FILE = "attach.lock"
-"""Locked by the script that uses a node's directory."""
+"""The script that uses a node's directory holds a lock on this file."""
 
 RETRY_S = 0.2
 RESTART_S = (1.0, 60.0)
-"""The first and the longest pause before a node is started again; it doubles."""
+"""The first and the longest wait before a node is restarted. The wait doubles in between."""
 FOREIGN_S = 15.0
 """A node that somebody else has started gets this long to open its socket, or to come back."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A connection to a node. The receiver owns the socket and the descriptor."""
+    """A connection to a node. Whoever receives it must close the socket and the file descriptor."""
 
     connection: socket.socket
     memory_fd: int
@@ -50,8 +50,11 @@ class Attachment:
 
 
 class NodeLink:
-    """A script's link to its node. Without a `directory` it takes the first of the run's default
-    ones that no script uses."""
+    """A script's link to its node.
+
+    Without a `directory`, the link takes the first of the run's default directories that no other
+    script uses.
+    """
 
     def __init__(self, invite: str | None, directory: Path | None, options: Sequence[str]) -> None:
         self.reason = "starting the node"
@@ -73,8 +76,10 @@ class NodeLink:
         self._foreign_since: float | None = None
 
     def poll(self) -> Attachment | None:
-        """Takes the next step towards an attachment. An error says why the node has ended or
-        refuses, and later calls try again."""
+        """Takes the next step towards an attachment, and returns the attachment once it exists.
+
+        Raises UserError if the node has ended or refuses the script. A later call tries again.
+        """
         if (now := time.monotonic()) < self._try_at:
             return None
         self._try_at = now + RETRY_S
@@ -143,6 +148,7 @@ class NodeLink:
             self._connection = None
 
     def _keep_daemon(self, now: float) -> None:
+        """Starts the node if that is due, or schedules its restart if it has ended."""
         if self.daemon is None:
             if now >= self._start_at and not self._has_left() and not self._is_foreign(now):
                 self._start()
@@ -154,14 +160,18 @@ class NodeLink:
                 raise UserError(f"the node has ended: {reason}")
 
     def _has_left(self) -> bool:
-        """Whether the user has left the run. Starting a script joins it, but a restart of its node
-        must not undo `p2pdiloco leave`."""
+        """Returns whether the user has left the run since the script's node was first started.
+
+        Starting a script joins the run, but restarting its node must not undo `p2pdiloco leave`.
+        """
         if not self._start_at or load_record(self.directory).ended != "left":
             return False
         self.reason = "the node has left the run; `p2pdiloco join --attach` brings it back"
         return True
 
     def _is_foreign(self, now: float) -> bool:
+        """Returns whether another node runs in the directory. Raises UserError after
+        `FOREIGN_S`."""
         if (user := user_of(self.directory)) is None:
             return False
         self.reason = f"waiting for the node that runs in {self.directory}"
@@ -195,6 +205,7 @@ def _locked_or_refused(directory: Path) -> BinaryIO:
 
 
 def _locked(directory: Path) -> BinaryIO | None:
+    """Locks the directory for this script. Returns None if another script holds the lock."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         file = (directory / LOCK_FILE).open("ab", buffering=0)

@@ -1,7 +1,8 @@
-"""Decides which steps of a script's optimizers end a step of the script.
+"""Decides which optimizer step ends an iteration of a script's training loop.
 
-Weights change there, so it must not be in the middle of an iteration: a GAN still needs its
-generator's graph after the step of its discriminator. Only counts decide, so all ranks agree.
+Merges change the weights at that point, so it must not lie in the middle of an iteration. A GAN,
+for example, still needs its generator's graph after its discriminator has stepped. The decision
+depends only on counts of steps, so all ranks agree on it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,36 +15,44 @@ from torch.optim import Optimizer
 from p2pdiloco.errors import UserError
 
 STAND_IN_STEPS = 16
-"""An optimizer of other parameters counts after so many steps without one of the last optimizer.
-A critic takes about five."""
+"""If the last optimizer has not stepped for this many steps of an optimizer of other parameters,
+those steps end iterations instead. A GAN's critic takes about five steps per iteration."""
 
 
 @dataclass(slots=True)
 class _Seen:
+    """What is known about one optimizer's parameters, cached until their number changes."""
+
     num_parameters: int
     own: set[int]
     """The ids of its parameters that are the model's."""
 
 
 class OptimizerSteps:
-    """Finds the optimizer step that ends an iteration. `last` steps last in an iteration. Another
-    optimizer of its parameters can replace it."""
+    """Finds the optimizer step that ends an iteration.
+
+    `last` is the optimizer that steps last in an iteration. If the script replaces it by another
+    optimizer of the same parameters, that one becomes `last`.
+    """
 
     def __init__(self, tensors: Iterable[Tensor], given: Sequence[Optimizer]) -> None:
         self.last = given[-1] if given else None
         self._own = {id(tensor) for tensor in tensors}
         self._seen: WeakKeyDictionary[Optimizer, _Seen] = WeakKeyDictionary()
         self._counts: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
-        """The steps of the others since that of `last`."""
+        """The steps of each other optimizer since `last` has stepped."""
         self._heir: Optimizer | None = None
+        """The optimizer that becomes `last` if a new iteration begins without a step of `last`."""
 
     def is_own(self, optimizer: Optimizer) -> bool:
-        """Whether it steps any of the model's parameters."""
+        """Returns whether the optimizer updates any of the model's parameters."""
         return bool(self._own_of(optimizer))
 
     def ends_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether this step ends an iteration. Call it after each step of one that
-        `is_own`."""
+        """Returns whether the step that `optimizer` has just taken ends an iteration.
+
+        Call this after every step of an optimizer for which `is_own` is true.
+        """
         if optimizer is self.last:
             self._counts.clear()
             self._heir = None
@@ -68,7 +77,7 @@ class OptimizerSteps:
 
 
 def optimizers_in(given: object) -> list[Optimizer]:
-    """Reads the argument of `attach`. Raises UserError."""
+    """Returns the optimizers in the argument of `attach`. Raises UserError for anything else."""
     if given is None:
         return []
     return [*map(_unwrapped, given if isinstance(given, list | tuple) and given else [given])]

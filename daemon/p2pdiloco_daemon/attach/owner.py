@@ -28,10 +28,11 @@ from p2pdiloco_daemon.storage.directories import remember_first_peer
 
 
 def new_run(model: nn.Module, path: str | os.PathLike[str]) -> None:
-    """Writes the spec of a run that starts from this model, for `p2pdiloco bootstrap`. The first
-    weights and the owner's key are written beside it. Nothing is overwritten.
+    """Writes the spec of a run that starts from this model, for `p2pdiloco bootstrap`.
 
-    Under torch.distributed every rank calls it, and rank 0 writes. Raises UserError.
+    The initial weights and the owner's key are written beside the spec. Nothing is overwritten.
+    Under torch.distributed, every rank must call this function, and rank 0 writes. Raises
+    UserError.
     """
     layout, values = describe(model)
     if not dist.is_initialized() or dist.get_rank() == 0:
@@ -39,6 +40,7 @@ def new_run(model: nn.Module, path: str | os.PathLike[str]) -> None:
 
 
 def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> None:
+    """Writes a run's spec, initial weights and owner's key. A failed write removes all three."""
     if path.suffix.lower() != ".toml":
         raise UserError(f"{path}: expected the name of a spec file, such as run.toml")
     weights, key = path.with_suffix(".safetensors"), owner_key_path(path)
@@ -57,7 +59,8 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
 
 
 def spec_text(path: Path, layout: ModuleLayout) -> str:
-    """Renders the run's spec. Its name is unique, since it names the bootstrap peer's directory."""
+    """Renders the run's spec, with a unique name because that names the bootstrap
+    peer's directory."""
     stem = re.sub("[^a-z0-9]+", "-", path.stem.lower()).strip("-")[:50] or "run"
     is_dense = is_sent_whole(layout.num_values("trained"), layout.num_values("fixed"))
     trained = [layout.tensors[name] for name in layout.names("trained")]
@@ -68,7 +71,7 @@ def spec_text(path: Path, layout: ModuleLayout) -> str:
 
 
 class FirstPeer:
-    """The bootstrap peer of the run in a spec file. It is started unless it runs already."""
+    """The bootstrap peer of the run in a spec file. `invite` starts it if it is not running."""
 
     def __init__(self, path: Path, options: Sequence[str]) -> None:
         parser = argparse.ArgumentParser(add_help=False)
@@ -94,8 +97,11 @@ class FirstPeer:
         return self.daemon.invite
 
     def leave(self, own_node: str | None) -> str | None:
-        """Stops a peer that this script has started, unless other members continue; it then returns
-        a note for the owner. Call it once the script's node has left."""
+        """Stops the bootstrap peer if this script started it and no other member is still training.
+
+        If other members continue, this returns a note for the owner. Call it after the script's
+        node has left.
+        """
         if self.daemon and not self.daemon.invite:  # it may still be importing
             self.daemon.ask_to_leave()
         if self.daemon:

@@ -1,6 +1,6 @@
-"""A few values of a tensor, which show cheaply whether it has changed.
+"""Samples a few values of a tensor, to detect cheaply whether the tensor has changed.
 
-Its version counter would not, since writes through `.data` leave that as it is.
+The tensor's version counter is not enough, because writes through `.data` do not increase it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,8 +15,10 @@ SAMPLE_VALUES = 64
 
 
 class LastWeights:
-    """Tells whether a model's trained parameters were written to or replaced since `note`. It has
-    the version counters of all, and samples of a few."""
+    """Detects whether a model's trained parameters were changed or replaced since the last `note`.
+
+    It compares the version counters of all parameters, and sampled values of a few.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._slots = [
@@ -29,6 +31,7 @@ class LastWeights:
         self.note()
 
     def note(self) -> None:
+        """Remembers the current weights as the reference for `have_changed`."""
         self._noted = self._versions()
         self._samples = [sample_of(each) for each in self._sampled]
 
@@ -38,19 +41,25 @@ class LastWeights:
         return not are_same or self._noted != self._versions()
 
     def _versions(self) -> list[int | None]:
-        """None stands for a parameter that was replaced, as by `load_state_dict(assign=True)`."""
+        """Returns the version counters, with None for a parameter that was replaced by another.
+
+        `load_state_dict(assign=True)` replaces parameters in that way.
+        """
         return [p._version if held.get(name) is p else None for held, name, p in self._slots]
 
 
 def few_of(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """The first, the middle and the last one; of the matrices, if there are any."""
+    """Returns the first, middle and last of the matrices, or of all tensors if none is a matrix."""
     tensors = [each for each in tensors if each.ndim > 1] or tensors
     places = {0, len(tensors) // 2, len(tensors) - 1} if tensors else ()
     return [tensors[place] for place in sorted(places)]
 
 
 def sample_of(tensor: Tensor) -> Tensor:
-    """A copy on the tensor's device, from this rank's part; empty unless it is a plain tensor."""
+    """Copies evenly spaced values from this rank's part of a tensor, on the tensor's device.
+
+    The sample is empty unless the tensor is a plain, dense one.
+    """
     local = local_shard(tensor)
     if type(local) is not Tensor or local.layout != torch.strided or local.is_quantized:
         return torch.empty(0)

@@ -1,9 +1,10 @@
-"""Counts the tokens of a script's steps, which weight it in a merge.
+"""Counts the tokens of a script's steps, which determine its weight in a merge.
 
-It also fingerprints the first batches. Unless the script reports them, they are estimated from the
-shapes of the model's inputs in the first steps. The hooks are then removed, so that they cost
-nothing. If the loop calls only parts of the model, as that of a GAN does, the first part that it
-calls stands for the model.
+Unless the script reports its tokens, they are estimated from the shapes of the model's inputs in
+the first steps. The hooks for that are then removed, so they cost nothing later. If the loop calls
+only parts of the model, as a GAN's does, the first part that it calls stands for the model.
+
+The same hooks compute a fingerprint of the first batches.
 """
 
 import hashlib
@@ -17,16 +18,21 @@ from torch import Tensor, nn
 from p2pdiloco.models.module_file import digest_of
 
 SAMPLED_STEPS = 8
+"""The number of first steps from which the tokens per step are estimated."""
 TAGGED_BATCHES = 4
+"""The number of first batches that the fingerprint covers."""
 
 _SAMPLING: "WeakKeyDictionary[nn.Module, StepTokens]" = WeakKeyDictionary()
-"""The hook is a plain function, so that a copy of the model is harmless and counts nothing."""
+"""The counter of each hooked module. The hook itself is a plain function without state, so a copy
+of the model is harmless and counts nothing."""
 
 
 class StepTokens:
+    """Counts or estimates the tokens of each step of one model."""
+
     def __init__(self, model: nn.Module) -> None:
         self.batches_tag = 0
-        """A digest of the first batches, once they are seen and unless they are all alike."""
+        """A digest of the first batches. It is 0 until they are seen, and if they are all equal."""
         self._reported: int | None = None
         self._sampled = self._num_calls = self._num_steps = 0
         self._digests: list[str] = []
@@ -42,6 +48,8 @@ class StepTokens:
         return self._num_steps == SAMPLED_STEPS and not self._sampled and self._reported is None
 
     def report(self, tokens: int) -> None:
+        """Adds tokens to the current step. From then on, reports take precedence over
+        the estimate."""
         self._reported = (self._reported or 0) + tokens
 
     def take(self) -> int:
@@ -54,7 +62,7 @@ class StepTokens:
         return max(1, tokens)
 
     def count_calls_as_steps(self) -> None:
-        """Ends the sampling for a loop whose steps cannot be seen."""
+        """Ends the sampling for a loop whose steps are invisible, taking each call as one step."""
         if self._hooks and self._num_calls:
             self._sampled = SAMPLED_STEPS * self._sampled // self._num_calls
             self._num_steps = SAMPLED_STEPS
@@ -80,8 +88,8 @@ class StepTokens:
 
 
 def tokens_in(inputs: object) -> int:
-    """Returns the size of the first tensor: its elements if they are token ids, or else its
-    rows."""
+    """Returns the number of elements of the first tensor if it holds token ids, or else
+    its rows."""
     if (batch := _batch_in(inputs)) is None:
         return 0
     are_ids = batch.ndim <= 2 and batch.dtype in (torch.int32, torch.int64)
@@ -89,6 +97,7 @@ def tokens_in(inputs: object) -> int:
 
 
 def _batch_in(inputs: object) -> Tensor | None:
+    """Finds the first nonempty tensor in nested inputs, preferring token ids and pixels."""
     match inputs:
         case Tensor() if inputs.ndim and inputs.numel():
             return inputs
@@ -101,7 +110,10 @@ def _batch_in(inputs: object) -> Tensor | None:
 
 
 def _entries(module: nn.Module, is_root: bool = True) -> Iterator[nn.Module]:
-    """The model and its parts, looking through containers. TorchScript takes no hooks."""
+    """Yields the model and its direct parts, looking through containers such as ModuleList.
+
+    TorchScript modules are skipped, because they take no hooks.
+    """
     if isinstance(module, torch.jit.ScriptModule):
         return
     is_container = type(module).forward is nn.Module.forward and "forward" not in vars(module)

@@ -1,7 +1,7 @@
-"""Notices trained weights that change outside the steps that `attach` sees.
+"""Notices when trained weights change outside the steps that `attach` sees.
 
-It watches a few parameters in the backward pass. Unlike a module's hooks, a tensor's are neither
-pickled nor copied with the model.
+A few parameters are watched during the backward pass. The hooks are on tensors and not on modules,
+because a tensor's hooks are neither pickled nor copied with the model.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,26 +17,32 @@ PASSES_MIN = 32
 """A step may have this many backward passes on changing weights, as in a line search."""
 
 JUMP_SHARE = 0.1
-"""Clipping, or swapping an average in and out, moves a tensor by less than this of its norm."""
+"""A change of more than this share of a tensor's norm counts as a replacement. Clipping, or
+swapping an average in and out, changes a tensor by less."""
 
 
 @dataclass(slots=True)
 class _Probe:
+    """One watched parameter, with its last sample and version counter."""
+
     parameter: Tensor
     sample: Tensor
     version: int
     num_passes: int = 0
     """Backward passes since the last step."""
     look_at: int = PASSES_MIN
-    """The number of passes at which to check next. A check waits for the device, so this grows
-    beyond any gradient accumulation."""
+    """The number of passes at which to check next. A check waits for the device, so this number
+    doubles until it exceeds any gradient accumulation."""
     is_retouched: bool = False
-    """Whether it was written to after the step before too."""
+    """Whether the parameter was also written to after the previous step."""
 
 
 class StrayChanges:
-    """Calls `on_updates` once if weights are trained without any step, and `on_jump` once if they
-    are replaced between two steps."""
+    """Reports two kinds of stray change, each at most once.
+
+    `on_updates` is called if the weights are trained without any visible step, and `on_jump` if
+    they are replaced between two steps.
+    """
 
     def __init__(
         self, tensors: Iterable[Tensor], on_updates: Callable[[], None], on_jump: Callable[[], None]
@@ -55,6 +61,7 @@ class StrayChanges:
             probe.version, probe.num_passes = probe.parameter._version, 0
 
     def note_weights(self) -> None:
+        """Takes new samples of the watched parameters."""
         for probe in self._probes:
             probe.sample = sample_of(probe.parameter)
 
@@ -82,6 +89,6 @@ class StrayChanges:
 
 
 def _moved(probe: _Probe) -> float:
-    """The distance from the sample, as a share of its norm."""
+    """Returns how far the parameter has moved from its sample, as a share of the sample's norm."""
     before, now = probe.sample.cpu().float(), sample_of(probe.parameter).cpu().float()
     return float((now - before).norm() / before.norm()) if now.shape == before.shape else 1.0

@@ -36,8 +36,11 @@ POLL_S = 0.2
 """The interval between reads of the loss, which wait for the device."""
 
 SERVE_PERIOD_S = 0.1
-"""Serving the node takes about 0.5 ms with cold caches, so quick steps share one turn. It is
-counted in steps, so that the other ranks need no message in between."""
+"""The target interval between two turns of serving the node.
+
+A turn takes about 0.5 ms with cold caches, so quick steps share one. The interval is converted to a
+number of steps, so that the other ranks need no message in between.
+"""
 
 _OPEN: "list[Swarm]" = []
 
@@ -116,7 +119,7 @@ class Swarm:
     ) -> None:
         optimizers = optimizers_in(optimizer)
         self.finished = False
-        """Whether the run has ended. The model gets the final weights in the step that sets it."""
+        """Whether the run has ended. The model receives the final weights in the same step."""
         self._model: nn.Module = model
         self._request = request
         self._group = Group()
@@ -129,7 +132,7 @@ class Swarm:
         """Steps and tokens since the node was last served."""
         self._serve_after = 1
         self._steps: OptimizerSteps | None = None
-        """None unless it is attached."""
+        """Finds the ends of iterations. It is None before attaching and after closing."""
         self._is_stepped_by_hand = self._has_stepped = False
         self._unmerged: Unmerged | None = None
         self._strays: StrayChanges | None = None
@@ -154,7 +157,7 @@ class Swarm:
 
     @property
     def invite(self) -> str | None:
-        """The invite that was given, or on rank 0 that of the run which was started."""
+        """The invite that was given. If the script started the run, rank 0 has the new invite."""
         return self._membership.invite
 
     @property
@@ -169,15 +172,20 @@ class Swarm:
         return bool(leader and leader.has_model and not self.finished)
 
     def step(self) -> None:
-        """Ends a step of a loop that updates the weights without a torch optimizer. From the first
-        call on, the steps of optimizers no longer count. It does nothing after `close`."""
+        """Ends a step of a loop that updates the weights without a torch optimizer.
+
+        After the first call, optimizer steps no longer count. After `close`, the call does nothing.
+        """
         self._is_stepped_by_hand = True
         if self._steps and not self.finished:
             self._count_step()
 
     def report(self, *, loss: Tensor | float | None = None, tokens: int | None = None) -> None:
-        """Optional. `loss` is shown on the status page. `tokens` are this rank's since the last
-        report, and replace the estimate from the model's inputs."""
+        """Reports the loss or the tokens of a step. Calling this is optional.
+
+        `loss` is shown on the status page. `tokens` is the number that this rank has trained on
+        since the last report, and replaces the estimate from the model's inputs.
+        """
         if loss is not None:
             self._loss = loss.detach() if isinstance(loss, Tensor) else loss
         if tokens is not None:
@@ -186,9 +194,12 @@ class Swarm:
             self._tokens.report(int(tokens))
 
     def close(self, *, linger: bool = True) -> None:
-        """Leaves the run, and stops the daemons that `attach` has started. With `linger` it first
-        waits for the merge of the last steps, usually for seconds and at most ten minutes, unless
-        an error or Ctrl-C is being handled or the weights have changed since those steps."""
+        """Leaves the run, and stops the daemons that `attach` has started.
+
+        With `linger`, it first waits until the last steps are merged. That usually takes seconds,
+        and at most ten minutes. It does not wait while an error or Ctrl-C is being handled, or if
+        the weights have changed since those steps.
+        """
         if self not in _OPEN:
             return
         self._unhook()
@@ -214,6 +225,7 @@ class Swarm:
         self.close(linger=not _is_failure(error))
 
     def _greet(self) -> bool:
+        """Tells the user that the model is attached, and returns whether the run is finished."""
         leader = self._membership.leader
         assert leader
         for daemon in self._membership.daemons:
@@ -225,6 +237,7 @@ class Swarm:
         return leader.is_finished
 
     def _watch(self, optimizers: Sequence[Optimizer]) -> None:
+        """Begins to watch for changes to the model that the run would not merge."""
         state = self._membership.state
         self._first_weights = self._fingerprints()
         self._unmerged = Unmerged(self._model, state, self._tell)
@@ -282,7 +295,7 @@ class Swarm:
             self._strays.note_step()
 
     def _serve(self) -> int:
-        """Returns after how many steps the node is served again; 0 once the run is finished."""
+        """Serves the node. Returns the steps until the next turn, or 0 if the run is finished."""
         leader = self._membership.leader
         assert leader
         if (now := time.monotonic()) >= self._look_at:
@@ -302,6 +315,7 @@ class Swarm:
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
     def _look(self) -> None:
+        """Shows the daemons' warnings, reads the loss, and checks for unmerged changes."""
         for daemon in self._membership.daemons:
             for warning in daemon.take_warnings():
                 self._tell(f"the node warns: {warning}")
@@ -311,6 +325,7 @@ class Swarm:
             self._unmerged.look()
 
     def _linger(self) -> None:
+        """Waits for the merge of the last steps, unless the weights have changed since then."""
         leader = self._membership.leader
         assert leader
         if self._has_stepped and self._last_weights.have_changed():
@@ -351,7 +366,8 @@ class Swarm:
             self._removals.pop()()
 
     def _close_at_exit(self) -> None:
-        """The other ranks may be gone by now, so rank 0 lingers alone if it holds the model."""
+        """Closes at exit. Other ranks may be gone, so rank 0 lingers alone if it has the whole
+        model."""
         leader, has_failed = self._membership.leader, hasattr(sys, "last_value")
         try:
             if leader and not (has_failed or self.finished or self._membership.is_sharded):
@@ -363,8 +379,11 @@ class Swarm:
 
 
 def _close_earlier(model: nn.Module, request: AttachRequest) -> None:
-    """Closes an earlier `attach` of the same model or node, as when a notebook's cell is run again.
-    The same model does not linger, since the script may have loaded other weights into it."""
+    """Closes an earlier `attach` of the same model or node, as when a notebook cell is run again.
+
+    For the same model it does not wait for a last merge, because the script may have loaded other
+    weights into the model.
+    """
     for earlier in _OPEN:
         if unwrapped(earlier._model) is unwrapped(model):
             earlier.close(linger=False)
@@ -380,7 +399,8 @@ def _after_optimizer_step(optimizer: Optimizer, *_arguments: object) -> None:
 
 @cache
 def _watch_optimizers() -> None:
-    """Installs the global step hook for good: its removal could disturb another thread's step."""
+    """Installs the global step hook permanently. Removing it could disturb another
+    thread's step."""
     register_optimizer_step_post_hook(_after_optimizer_step)
 
 
@@ -413,6 +433,6 @@ os.register_at_fork(after_in_child=_forget_all)
 
 
 def _is_failure(error: BaseException | None) -> bool:
-    """A loop may also end by an exhausted iterator, or by `sys.exit(0)`."""
+    """Returns whether `error` is a failure. An exhausted iterator and `sys.exit(0)` are not."""
     is_success = isinstance(error, SystemExit) and not error.code
     return not (error is None or is_success or isinstance(error, StopIteration))

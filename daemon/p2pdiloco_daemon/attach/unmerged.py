@@ -19,8 +19,8 @@ LOOK_SHARE_MAX = 0.002
 """The largest share of the script's time spent on scanning its model."""
 
 REPEATS_MAX = 3
-"""The most repeats of each message, since a script may make an optimizer for every input that it
-searches."""
+"""Each message is shown at most this many times, because a script may create a new optimizer for
+every input that it optimizes."""
 
 _ADDED = (
     "{names}: not in the model as it was attached, so what this script learns there is not merged; "
@@ -52,8 +52,10 @@ class Unmerged:
         self._look_at = 0.0
 
     def check_optimizer(self, optimizer: Optimizer, attached: Iterable[MatchedState]) -> None:
-        """Warns of unmerged parameters. `attached` are this process's models that take part in a
-        run."""
+        """Warns if the optimizer trains parameters that no run merges.
+
+        `attached` holds the states of all models in this process that take part in a run.
+        """
         if self._optimizers.get(optimizer) == (num := num_parameters(optimizer)):
             return
         self._optimizers[optimizer] = num
@@ -67,6 +69,7 @@ class Unmerged:
             self._tell(_OUTSIDE, [str(list(parameter.shape)) for parameter in outside])
 
     def look(self, *, at_once: bool = False) -> None:
+        """Scans the model for added, unfrozen or changed tensors, if a scan is due or `at_once`."""
         if (started := time.monotonic()) < self._look_at and not at_once:
             return
         state = self._state
@@ -79,14 +82,17 @@ class Unmerged:
         return fingerprints([self._state[name]]) != [self._fixed[name]]
 
     def _take_fixed(self, applies: Callable[[str], bool]) -> list[str]:
+        """Returns the fixed tensors' names for which `applies` is true, and stops watching them."""
         names = list(filter(applies, self._fixed))
         for name in names:
             del self._fixed[name]
         return names
 
     def _added(self) -> list[str]:
-        """Returns the added parameters. FSDP2 swaps a module's parameters, so there only new names
-        count."""
+        """Returns the names of the tensors that were added to the model since it was attached.
+
+        FSDP2 swaps a module's parameter objects, so in a sharded model only new names count.
+        """
         try:
             now = ModuleState(self._model)
         except UserError:  # as for a lazy module, until its first call

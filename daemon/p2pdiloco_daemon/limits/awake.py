@@ -1,7 +1,8 @@
 """Keeps a machine on mains power from falling asleep.
 
-The system's tool holds its lock for as long as a command runs. That command is `cat` on a pipe
-from this process, so the lock ends with this process, however that ends.
+Each operating system has a tool that blocks sleep for as long as a command runs. Our command is
+`cat`, reading from a pipe that this process holds. The block therefore ends when this process ends,
+for whatever reason.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 5.0
 GRANT_S = 30.0
-"""A call over D-Bus gives up after 25 s."""
+"""The longest wait for the tool to take its lock. A call over D-Bus gives up after 25 s."""
 
 _POWERSHELL = (
     "$ErrorActionPreference = 'Stop'; "
@@ -33,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 
 class Told(Protocol):
-    """What the user was told, also by the processes that a pause has replaced."""
+    """Remembers what the user has been told, across the process changes of a pause."""
 
     is_told_of_sleep: bool
 
@@ -42,7 +43,7 @@ class Told(Protocol):
 async def keeping_awake(
     why: str, is_wanted: Callable[[], bool] = lambda: True, told: Told | None = None
 ) -> AsyncIterator[None]:
-    """Blocks sleep while `is_wanted` on mains power. Where it cannot, it says so once."""
+    """Blocks sleep while `is_wanted()` is true on mains power. If that fails, it says so once."""
     keeping = asyncio.create_task(_keep_awake(why, is_wanted, told), name="keeping awake")
     try:
         yield

@@ -1,4 +1,4 @@
-"""The rollout worker's backends, and which of them takes a run."""
+"""The rollout worker's backends, and which of them can handle a run."""
 
 import os
 import shutil
@@ -10,13 +10,13 @@ from p2pdiloco.models.fit import stored_precision
 from p2pdiloco.spec import RunSpec
 
 TORCH = "torch"
-"""`rollout.engine`."""
+"""The built-in backend, `rollout.engine`."""
 VLLM = "vllm"
-"""`rl.worker.vllm`, which needs the program `vllm`."""
+"""The backend `rl.worker.vllm`, which needs the program `vllm`."""
 BACKENDS = (TORCH, VLLM)
 
 VLLM_INSTALL = "uv tool install --python 3.12 'vllm>=0.36,<0.37'"
-"""It pins its own torch, so it cannot share our environment."""
+"""The command that installs vLLM. vLLM pins its own torch, so it cannot share our environment."""
 
 
 def require_backend(backend: str) -> None:
@@ -26,7 +26,10 @@ def require_backend(backend: str) -> None:
 
 
 def vllm_program() -> str:
-    """Finds it on the PATH, which a service may have cut short, or where uv and pip put it."""
+    """Returns the path of the program `vllm`, or raises UserError.
+
+    A service may have a shortened PATH, so the folders that uv and pip install to are searched too.
+    """
     folders = (os.environ.get("PATH", ""), Path.home() / ".local/bin", Path(sys.executable).parent)
     if found := shutil.which("vllm", path=os.pathsep.join(map(str, folders))):
         return os.path.abspath(found)

@@ -1,6 +1,7 @@
-"""Enforces a node's limits: takes requests, reads sensors, stops the node.
+"""Enforces a node's limits: applies requests, reads sensors, and stops the node when necessary.
 
-The wall clock is read anew at each look, so suspend and changes of time or zone need no handling.
+The wall clock is read again at every poll, so a suspend or a change of the time or time zone needs
+no special handling.
 """
 
 import asyncio
@@ -31,15 +32,17 @@ LIMITED_SAVE_S = 5.0
 UNLIMITED_SAVE_S = 60.0
 """The seconds of traffic count that a `kill -9` may lose, with a traffic limit and without."""
 OVERRUNS_MAX = 2
-"""So many looks in a row above the memory limit stop the node. A fork may distort one."""
+"""The node stops after this many consecutive polls above the memory limit. A single reading is not
+enough, because a fork may distort it."""
 NEED_MARGIN = 1.1
-"""The node needs more than it was seen to use, since it may have been on its way up."""
+"""The factor from the memory that a node was seen to use to the memory that it needs. Its use may
+still have been rising."""
 
 logger = logging.getLogger(__name__)
 
 
 class Link(Protocol):
-    """The node's network."""
+    """The part of the node's network that the controller limits and measures."""
 
     def cap_upload(self, bytes_per_s: float | None) -> None: ...
 
@@ -49,7 +52,11 @@ class Link(Protocol):
 
 
 class Controller:
-    """Its coroutines need `watching`, which may be entered in one event loop after another."""
+    """Holds a node's limits and pause, and decides when the node must stop.
+
+    The coroutines work only inside `watching`. That context may be entered again in a later event
+    loop.
+    """
 
     def __init__(
         self,
@@ -59,17 +66,20 @@ class Controller:
         spare: bool = True,
         is_restart: bool = False,
     ) -> None:
-        """Without `spare`, the node takes one thread unless it is given more. `is_restart` says
-        that this process has taken over from an earlier one of the same node."""
+        """Creates the controller of the node in `directory`.
+
+        Without `spare`, the node uses one thread unless a limit gives it more. `is_restart` says
+        that this process has taken over from an earlier process of the same node.
+        """
         self.state = state
         self.must_stop = False
-        """Whether a node that has begun has to end, to pause, to leave or to start anew."""
+        """Whether a started node must stop, in order to pause, to leave or to restart."""
         self.is_signalled = False
         """Whether a signal has told the node to exit."""
         self.num_workers = 1
-        """The processes that compute, and share the spare cores."""
+        """The number of processes that compute, and so share the spare cores."""
         self.on_resume: Callable[[], None] = lambda: None
-        """Called for a `resume` that finds no pause to end."""
+        """Called when the user asks to resume a node that is not paused."""
         self._directory = directory
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
@@ -97,7 +107,7 @@ class Controller:
 
     @property
     def comes_back(self) -> bool:
-        """Whether a node that stops now does so only to pause, or to start anew."""
+        """Whether a node that stops now does so only to pause or to restart."""
         return self.must_stop and not self.has_left
 
     @property
@@ -110,8 +120,10 @@ class Controller:
         return self.limits.upload_bits_per_s and self.limits.upload_bits_per_s / 8
 
     def shown(self, status: Status, is_unconfirmed: bool = False) -> Status:
-        """Adds the limits, and a pause or a new start in place of whatever else it would say.
-        A pause warns if the node has finished with a model that `is_unconfirmed`."""
+        """Returns the status with the limits added. A pause or a restart replaces its diagnosis.
+
+        With `is_unconfirmed`, a pause also warns that the node's final model is not confirmed.
+        """
         status = replace(status, control=self.status)
         if (pause := self.status.pause) or self.comes_back:
             facts = Facts(
@@ -131,11 +143,14 @@ class Controller:
         self._limit_link()
 
     def note_finished(self) -> None:
+        """Records that the run is finished, unless the node has already left it."""
         self._keep(replace(self.state.record, ended=self.state.record.ended or "finished"))
 
     def retries_after(self, error: Exception) -> bool:
-        """Returns whether the node is to return to its standby after this error, instead of
-        exiting. If so, `state` holds the reason for the next process. This blocks."""
+        """Returns whether the node should return to its standby after this error, and not exit.
+
+        If so, `state` holds the reason for the next process. The call blocks.
+        """
         if self.is_signalled or self.has_left:
             return False
         if not (self._waits_for_obstacles or self.must_stop):
@@ -146,7 +161,7 @@ class Controller:
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Looks every second, and saves all at the end."""
+        """Polls the sensors every second, and saves all changes on exit."""
         self._changed = asyncio.Condition()
         async with self._changed:
             await self._settle()
@@ -161,11 +176,15 @@ class Controller:
                     await self._save(usage_every_s=0.0)
 
     async def until(self, holds: Callable[[], bool]) -> None:
+        """Waits until `holds()` is true. It is tested again after every poll and request."""
         async with self._changed:
             await self._changed.wait_for(holds)
 
     async def act(self, action: str, fields: Mapping[str, object]) -> Control:
-        """Returns once the change is on disk, or with the `problem`. Raises UserError."""
+        """Applies a user's request, and returns the new status. Raises UserError if it is refused.
+
+        The call returns once the change is on disk. If saving failed, the status has a `problem`.
+        """
         async with self._changed:
             before = self.state.record
             after = after_request(before, action, fields, self._situation(), self._machine)
@@ -187,7 +206,10 @@ class Controller:
             return self.status
 
     async def allows_memory(self, needed_bytes: int) -> bool:
-        """Pauses if the estimate is above the limit. Otherwise the real use is watched."""
+        """Returns whether the estimate `needed_bytes` fits the memory limit.
+
+        If it does not, the node pauses. If it does, the node's real use is watched from then on.
+        """
         async with self._changed:
             if self.limits.memory_bytes and needed_bytes > self.limits.memory_bytes:
                 self._note_need(needed_bytes)
@@ -208,7 +230,8 @@ class Controller:
                 await self._settle()
 
     async def _settle(self) -> None:
-        """Saves and decides. The caller holds `_changed`."""
+        """Saves changes, updates the status, and stops the node if needed. Hold `_changed` to call
+        it."""
         self._count_traffic()
         record, situation = self.state.record, self._situation()
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
@@ -240,7 +263,11 @@ class Controller:
         return self._begun_with not in (None, _start_settings(limits))
 
     async def _save_before_restart(self, record: Record) -> None:
-        """A node that cannot write would lose its unsaved merges, and then wait for room."""
+        """Saves the record, and refuses the change if that fails.
+
+        A node that restarted without a writable disk would lose its unsaved merges, and then wait
+        for space.
+        """
         try:
             await asyncio.to_thread(save_record, self._directory, record)
         except StoreError as error:
@@ -256,6 +283,7 @@ class Controller:
         return replace(control, pause=control.pause or self._obstacle, problem=self._problem)
 
     def _keep(self, record: Record) -> None:
+        """Makes `record` the current record, and marks it as unsaved if it has changed."""
         if record != self.state.record:
             self.state.record, self.state.is_record_saved = record, False
 
@@ -286,6 +314,10 @@ class Controller:
         self.state.is_on_battery = self._power.is_on_battery if self._power else None
 
     def _take_memory(self, used_bytes: int) -> None:
+        """Handles a memory reading. Repeated overruns restart the node in its smallest fit.
+
+        If the node already runs in its smallest fit, it pauses.
+        """
         assert self.limits.memory_bytes
         self._num_overruns = self._num_overruns + 1 if used_bytes > self.limits.memory_bytes else 0
         if self._num_overruns < OVERRUNS_MAX:
@@ -297,7 +329,8 @@ class Controller:
             self._stop("above the memory limit: starting anew in the way that takes least")
 
     async def _save(self, usage_every_s: float) -> None:
-        """Saves changes. One that the disk refuses stays in force, and is tried again."""
+        """Saves what has changed. A change that cannot be written stays in force, and
+        is retried."""
         state, record = self.state, self.state.record
         try:
             if not state.is_record_saved:

@@ -39,11 +39,11 @@ from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, seconds_to_earn
 
 DAEMON_FIXED_BYTES = 500_000_000
-"""Daemon, forkserver and p2pd with their libraries, whatever the model."""
+"""The memory of the daemon, the forkserver and p2pd with their libraries, for any model."""
 LEARNER_FIXED_BYTES = 250_000_000
-"""A rollout worker takes as much."""
+"""The memory of a learner process, for any model. A rollout worker takes the same amount."""
 SCORER_FIXED_BYTES = 500_000_000
-"""A process with torch and transformers."""
+"""The memory of an evaluation process with torch and transformers loaded."""
 
 VECTOR_BYTES_PER_PARAMETER = 4
 """An anchor, a momentum, an error buffer or a learner's snapshot, in float32."""
@@ -57,26 +57,28 @@ REFERENCE_BYTES_PER_PARAMETER = 4
 """The weights of the older policy, where there is a KL term."""
 
 PAYLOADS_PER_ROUND = 4
-"""Two contributions, their merge and the merge before. Each further contributor adds one."""
+"""The payloads in memory during a round: two contributions, their merge and the previous merge.
+Each further contributor adds one."""
 DENSE_END_BYTES_PER_PARAMETER = 2
 """Our contribution to a dense last merge, and that merge. A synchronizer adds its fragment for each
 further contributor."""
 STATES_ON_DISK = 3
 """Two snapshots, and the current state in a scratch file."""
 MERGES_ON_DISK = 8
-"""Of each fragment, those since the older snapshot, unless the write budget spaces snapshots."""
+"""The merges on disk for each fragment, which are those since the older snapshot. There are more if
+the write budget spaces the snapshots out."""
 SPARSE_PAYLOADS_HELD = 3
-"""Of each fragment, the two newest merges and our last merged contribution."""
+"""The payloads held for each fragment: the two newest merges and our last merged contribution."""
 SPARSE_LOG_STATES = 2.0
 """The log of sparse merges grows to this many states before it is pruned."""
 SNAPSHOTS_HELD = 2
 MERGES_HELD = 2 * ROLLBACK_MAX
-"""Of each fragment, what may wait in memory for the write budget. Small merges are held in greater
-numbers, up to half a state."""
+"""The merges of each fragment that may wait in memory for the write budget. If merges are small,
+more of them are held, up to half the size of a state."""
 
 GATHERED_SHARE = 0.15
-"""Of a sharded model's state, what a rank holds whole during a pass: the weights and gradients of
-the embeddings and of two blocks. That is the share in a Llama of a billion parameters."""
+"""The share of a sharded model's state that a rank holds unsharded during a pass. That is the
+weights and gradients of the embeddings and of two blocks, in a Llama with a billion parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,23 +86,25 @@ class MemoryEstimate:
     """The memory of a node whose learner takes its smallest fit."""
 
     rank_bytes: int
-    """On each device."""
+    """The memory of one rank, on its device."""
     other_bytes: int
-    """On the host, whatever the devices."""
+    """The memory that the host needs, wherever the ranks run."""
     num_ranks_on_host: int
     worker_bytes: int = 0
-    """On the first device, for a rollout worker there."""
+    """The memory of a rollout worker that shares the first device."""
     unquantized: "MemoryEstimate | None" = None
-    """The same in 16 bits, if these figures are those of the node's fallback to 4."""
+    """The estimate for a 16-bit base, if these figures are for the node's fallback to 4 bits."""
 
     def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
-        """Returns the figures that hold with so much free memory."""
+        """Returns the unquantized estimate if it fits this much free memory, or else
+        this estimate."""
         plain = self.unquantized or self
         share = max(plain.gpu_bytes / max(1, gpu_bytes), plain.host_bytes / max(1, host_bytes))
         return plain if share <= USABLE_SHARE else self
 
     @property
     def host_bytes(self) -> int:
+        """The memory on the host, including the ranks and the worker if they run there."""
         ranks = self.num_ranks_on_host * self.rank_bytes
         return self.other_bytes + (ranks + self.worker_bytes if self.num_ranks_on_host else 0)
 
@@ -115,9 +119,9 @@ class WriteCache:
     """The memory that a node uses to save disk writes, beyond its `MemoryEstimate`."""
 
     holds_states: bool
-    """Whether it needs no scratch files."""
+    """Whether the states stay in memory, so that the node needs no scratch files."""
     keeps_budget: bool
-    """Whether merges, snapshots and the inputs of audits need not be written either."""
+    """Whether merges, snapshots and audit inputs can also wait in memory for the write budget."""
     num_bytes: int
 
 
@@ -131,25 +135,28 @@ def plan_write_cache(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache
 
 
 def save_period_s(spec: RunSpec, write_limit: int | None = None) -> float:
-    """Returns the longest time between two saves of the model within the write budget. A crash of
-    all nodes can lose that much training."""
+    """Returns the longest time between two saves of the model within the write budget.
+
+    If all nodes crash, that much training can be lost.
+    """
     return max(1.0, seconds_to_earn(saved_bytes(spec), LINEAGE_SHARE, write_limit))
 
 
 def saved_bytes(spec: RunSpec) -> int:
-    """The snapshots and averages of all fragments, which are written together."""
+    """Returns the size of the snapshots and averages of all fragments, which are saved together."""
     assert spec.genesis
     average = VECTOR_BYTES_PER_PARAMETER if _keeps_average(spec) else 0
     return spec.genesis.num_parameters * (_state_width(spec) + average)
 
 
 def scratch_bytes(spec: RunSpec) -> int:
-    """The bytes that go to scratch files while each fragment is merged once."""
+    """Returns the bytes that go to scratch files while each fragment is merged once."""
     buffers = (p.size * width for p in fragments_of(spec) for width in _buffer_widths(spec))
     return sum(num_bytes for num_bytes in buffers if _is_paged(spec, num_bytes))
 
 
 def _deferred_bytes(spec: RunSpec) -> int:
+    """Returns the memory for the snapshots, merges and audit inputs that wait to be written."""
     num_values = sum(fragment.size for fragment in fragments_of(spec))
     state, payload = num_values * _state_width(spec), _payload_bytes(spec, num_values)
     merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
@@ -164,9 +171,12 @@ def estimate_memory(
     is_sharded: bool,
     worker: str | None = "",
 ) -> MemoryEstimate:
-    """Estimates a node with a rank on each of `devices`. Without any, it starts no learner.
-    `worker` is the backend of its rollout worker, which in an RL run every node has. None leaves
-    it out."""
+    """Estimates the memory of a node with one rank on each of `devices`.
+
+    A node without devices starts no learner. `worker` is the backend of the node's rollout worker.
+    If it is empty, a worker is counted only in an RL run, where every node has one. If it is None,
+    no worker is counted.
+    """
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
     traits = hopeful_traits(devices[0])  # so that no node is refused that could train
@@ -191,7 +201,7 @@ def estimate_memory(
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:
-    """The host memory of a whole node that trains on the CPU, and in an RL run generates."""
+    """Returns the host memory of a whole node on the CPU, including the worker of an RL run."""
     worker = 0
     if workload_needs(spec).has_worker:
         worker = _worker_host_bytes(spec) + worker_bytes(spec, fit.precision)
@@ -205,12 +215,12 @@ def _worker_host_bytes(spec: RunSpec) -> int:
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
-    """The part of `learner_bytes` that each rank is spared. Activations are not sharded."""
+    """Returns the part of `learner_bytes` that sharding saves each rank. Activations stay whole."""
     return int(state_bytes(spec, fit.precision) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
 
 
 def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
-    """The weights before they are sharded, or the moments while they are saved."""
+    """Returns the larger of the weights before they are sharded and the moments being saved."""
     assert spec.genesis
     trained = spec.genesis.num_parameters
     frozen = frozen_bytes(spec, fit.precision)
@@ -218,8 +228,10 @@ def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:
 
 
 def daemon_bytes(spec: RunSpec) -> int:
-    """The peak of the host memory that grows with the model, beside `learner_bytes`. It is the
-    least that a node needs: a `WriteCache` takes only what is free beyond it."""
+    """Returns the daemon's peak memory that grows with the model. The learner's is not included.
+
+    This is the least that a node needs. A `WriteCache` takes only memory that is free beyond it.
+    """
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
@@ -237,8 +249,10 @@ def daemon_bytes(spec: RunSpec) -> int:
 
 
 def disk_bytes(spec: RunSpec) -> int:
-    """The peak size of a node's directory without the run files. A file that is being replaced
-    exists twice."""
+    """Returns the peak size of a node's directory, without the run's files.
+
+    A file that is being replaced is counted twice.
+    """
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * _state_width(spec)
     merges, errors = MERGES_ON_DISK * _payload_bytes(spec, sum(sizes)), 0
@@ -252,8 +266,12 @@ def disk_bytes(spec: RunSpec) -> int:
 
 
 def _audit_bytes(spec: RunSpec, num_values: int) -> int:
-    """The contributions that auditors may fetch, and a log that reaches back far enough to undo a
-    merge. A sparse log does so anyway. A node merges as many contributions as it makes."""
+    """Returns the extra disk space that audits need.
+
+    That is the contributions that auditors may fetch, and a log that reaches back far enough to
+    revert a merge. A sparse log reaches that far anyway. On average, a node merges as many
+    contributions as it makes.
+    """
     payload = _payload_bytes(spec, num_values)
     inputs = _audit_input_bytes(payload)
     if _has_error_buffers(spec):
@@ -266,12 +284,12 @@ def _audit_input_bytes(payload_bytes: int) -> int:
 
 
 def first_files(spec: RunSpec) -> set[RunFile]:
-    """The run's files that a node holds when it starts: all but the later shards."""
+    """Returns the run's files that a node needs to start, which are all but the later shards."""
     return set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
 
 
 def scorer_bytes(spec: RunSpec) -> int:
-    """The memory of the bootstrap peer's evaluation: a learner without gradients or optimizer."""
+    """Returns the memory of the bootstrap peer's evaluator: a learner that does not train."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
     spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER
@@ -283,6 +301,7 @@ def _has_error_buffers(spec: RunSpec) -> bool:
 
 
 def _state_width(spec: RunSpec) -> int:
+    """Returns the bytes per parameter of a fragment's state."""
     return (2 if spec.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
 
 
@@ -291,39 +310,43 @@ def _keeps_average(spec: RunSpec) -> bool:
 
 
 def _buffers(spec: RunSpec) -> list[int]:
-    """The sizes of the states and error buffers that exist at once."""
+    """Returns the sizes of all states and error buffers that exist at the same time."""
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
     return [size * width for size in (*sizes, *in_flight) for width in _buffer_widths(spec)]
 
 
 def _is_paged(spec: RunSpec, num_bytes: int) -> bool:
-    """Whether a buffer is a scratch file where memory is short."""
+    """Returns whether a buffer of this size becomes a scratch file when memory is short."""
     return scratch.IS_SUPPORTED and not spec.sync.gossips and scratch.is_large(num_bytes)
 
 
 def _buffer_widths(spec: RunSpec) -> list[int]:
-    """The bytes per parameter of a fragment's scratch buffers. In flight, each exists twice."""
+    """Returns the bytes per parameter of each of a fragment's buffers. A merge doubles them."""
     errors = [VECTOR_BYTES_PER_PARAMETER] if _has_error_buffers(spec) else []
     return [_state_width(spec), *errors]
 
 
 def _num_in_flight(spec: RunSpec) -> int:
+    """Returns the most fragments that are being merged at the same time."""
     sync = spec.sync
     on_slow_links = math.ceil(sync.num_fragments / SYNCS_PER_PERIOD_MIN) if sync.adaptive else 0
     return max(sync.overlap_steps, on_slow_links)
 
 
 def _snapshot_values(spec: RunSpec, sizes: list[int]) -> int:
-    """The values in snapshots that wait for their merge. A slow member holds one of every
-    fragment, and no node knows beforehand whether it will be slow."""
+    """Returns the number of values in the learner snapshots that wait for their merge.
+
+    In an adaptive run, a slow member holds a snapshot of every fragment, and no node knows
+    beforehand whether it will be slow.
+    """
     if spec.sync.adaptive:
         return sum(sizes)
     return sum(sizes[: _num_in_flight(spec)]) if spec.sync.keep_in_flight else 0
 
 
 def _payload_bytes(spec: RunSpec, num_values: int) -> int:
-    """The size of a merge in a large swarm. Fast links may raise a sparse one's density."""
+    """Returns the size of a merge in a large swarm, at the density that fast links may reach."""
     density = merge_density(spec.sync.density, spec.limits.max_contributors)
     if spec.sync.adaptive:
         density = max(density, DENSITY_MAX)

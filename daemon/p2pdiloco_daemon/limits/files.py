@@ -57,13 +57,13 @@ def _read_limits(texts: object) -> Limits:
 @with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A person's settings for a node. No field has a default, so none can get lost unseen."""
+    """The user's settings for a node. No field has a default, so a missing field is an error."""
 
     limits: Annotated[Limits, PlainValidator(_read_limits), PlainSerializer(Limits.texts)]
     standing: PauseState
     name: str | None
     ended: Literal["left", "finished"] | None
-    """Why the node is not to be started again, until the person joins."""
+    """Why the node must not be started again until the user joins, or None."""
 
     def __post_init__(self) -> None:
         if not 0 <= (self.standing.paused_until or 0) < _INSTANT_MAX:
@@ -72,6 +72,7 @@ class Record:
             raise ValueError("the name is not valid")
 
     def left(self) -> "Record":
+        """Returns this record after the user has left the run, which also ends any pause."""
         return replace(self, standing=PauseState(), ended="left")
 
 
@@ -81,14 +82,14 @@ _RECORD = TypeAdapter(Record)
 
 @dataclass(slots=True)
 class ControlState:
-    """All that a controller knows. It passes through exec, even if the disk has not taken it."""
+    """A controller's whole state. It is passed on through exec, even if it could not be saved."""
 
     record: Record = NEW_RECORD
     usage: dict[date, int] = field(default_factory=dict)
     is_record_saved: bool = True
     is_usage_saved: bool = True
     is_on_battery: bool | None = None
-    """None while nobody cares."""
+    """Whether the machine runs on battery. It is None if no limit depends on that."""
     use_min_memory: bool = False
     """Whether the learner takes its smallest fit, because a larger one broke the memory limit."""
     failed_start: FailedStart | None = None
@@ -97,7 +98,7 @@ class ControlState:
 
 
 def load_kept(directory: Path) -> ControlState:
-    """Loads record and traffic. Raises UserError for damage that a limit may depend on."""
+    """Loads the record and the traffic count. Raises UserError for damage that affects a limit."""
     record = load_record(directory)
     try:
         advice = "remove it, and the traffic is counted from zero"
@@ -111,28 +112,33 @@ def load_kept(directory: Path) -> ControlState:
 
 
 def load_record(directory: Path) -> Record:
+    """Returns the node's record, or a new one if it has none. Raises UserError if it is damaged."""
     advice = "it holds this node's limits and pause, so remove it and set those again"
     return _load(directory / CONTROL_FILE, _RECORD, advice) or NEW_RECORD
 
 
 def why_ended(directory: Path) -> Literal["left", "finished"] | None:
-    """Says why the service starts no node. One that still owes the final model is started."""
+    """Returns why the service must not start the node, or None if it may.
+
+    A finished node is still started if it has not delivered the final model yet.
+    """
     ended = load_record(directory).ended
     return None if ended == "finished" and is_undelivered(directory) else ended
 
 
 def save_record(directory: Path, record: Record) -> None:
-    """Raises StoreError."""
+    """Writes the node's record. Raises StoreError if that fails."""
     write_whole(directory / CONTROL_FILE, _RECORD.dump_json(record, indent=1), ())
 
 
 def save_usage(directory: Path, usage: Usage) -> None:
-    """Raises StoreError."""
+    """Writes the traffic count. Raises StoreError if that fails."""
     days = {day.isoformat(): num_bytes for day, num_bytes in usage.items()}
     write_whole(directory / TRAFFIC_FILE, json.dumps(days, indent=1).encode(), ())
 
 
 def note_page(directory: Path, port: int, pid: int | None = None) -> None:
+    """Records the status page's port and the process that serves it. A failure is only logged."""
     with logging_store_errors():
         note = {"pid": pid or os.getpid(), "port": port}
         write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())

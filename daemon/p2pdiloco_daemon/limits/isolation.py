@@ -1,8 +1,8 @@
 """Decides when a member that has lost all others stops training.
 
-Of two lineages only the heavier is kept, so what such a member trains is probably discarded. That
-does not hold for a member without partners, nor while a bootstrap peer or a relay on another
-machine answers: then it is the others who have gone.
+Of two lineages only the heavier is kept, so whatever such a member trains will probably be
+discarded. There are two exceptions. A member without partners has no rival lineage. And while a
+bootstrap peer or a relay on another machine answers, it is the other members who have gone.
 """
 
 from collections.abc import Collection, Iterable
@@ -11,27 +11,30 @@ from enum import Enum, auto
 from p2pdiloco.protocol.ids import PeerId
 
 PATIENCE_S = 600.0
-"""Outlasts the restart of a router or a bootstrap peer, and is little to lose of a night."""
+"""How long a member that is cut off keeps training. This outlasts the restart of a router or a
+bootstrap peer, and is only a small part of a night's work."""
 NOTICE_S = 15.0
 """A shorter outage, such as a restart of p2pd or the first dials of a node, is not announced."""
 
 
 class Phase(Enum):
+    """Whether a member is training normally, is cut off, or has stopped to wait for the others."""
+
     TRAINING = auto()
     CUT_OFF = auto()
-    """It still trains."""
+    """The member has lost all others, but is still training."""
     WAITING = auto()
 
 
 class Isolation:
     """Tracks a member's partners: the learners that it has trained with, and that have not left.
 
-    Time is summed from the looks, so that a suspended process comes back where it was.
+    Time is added up from the calls of `look`, so a suspended process continues where it was.
     """
 
     def __init__(self, partners: Iterable[PeerId] = ()) -> None:
         self.partners = dict.fromkeys(partners, 0.0)
-        """How long each has been absent while the run was in reach."""
+        """How long each partner has been absent while other peers were reachable."""
         self._cut_off_s = 0.0
 
     @property
@@ -53,7 +56,11 @@ class Isolation:
         present: Collection[PeerId] = (),
         departed: Collection[PeerId] = (),
     ) -> None:
-        """Takes whether any peer answers, the ready learners, and those that have said goodbye."""
+        """Updates the partners after `elapsed_s` seconds.
+
+        `is_in_reach` says whether any peer answers. `present` are the ready learners, and
+        `departed` those that have said goodbye.
+        """
         absent_s = elapsed_s if is_in_reach else 0.0
         self.partners = {
             peer: before_s + absent_s

@@ -1,7 +1,8 @@
-"""Finds what keeps a node from starting again after a pause, if that may pass by itself.
+"""Finds temporary obstacles that keep a node from starting again after a pause.
 
-A pause gives up the node's memory and its port, and the next start must write to the disk. A first
-start that lacks one of them is refused. After a pause nobody may be watching, so the node waits.
+A paused node gives up its memory and its port, and its next start must write to the disk. A first
+start that lacks any of these is refused. After a pause the user may not be watching, so the node
+waits and tries again instead.
 """
 
 import errno
@@ -18,10 +19,10 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space, is_disk_full
 
 Obstacle = Literal["disk", "free_memory", "port"]
 OBSTACLES = get_args(Obstacle)
-"""These are causes of a pause in the status, beside those of the limits."""
+"""The status lists these as causes of a pause, beside the causes that come from limits."""
 
 PROBE_BYTES = 1 << 20
-"""This is room for the small files of a start. A running node survives any later failed write."""
+"""The free space that the small files of a start need. A running node survives failed writes."""
 RETRY_S_MIN = 15.0
 RETRY_S_MAX = 600.0
 """The wait doubles between these bounds, because each start spends seconds on importing torch."""
@@ -43,7 +44,7 @@ class FailedStart:
     reason: str
     wait_s: float
     retry_at: float
-    """This is a time of the monotonic clock, which continues through an exec."""
+    """The time of the next try, on the monotonic clock, which continues through an exec."""
 
     def pause_at(self, now: float) -> Pause | None:
         """Returns the pause that lasts until the next try."""
@@ -93,6 +94,7 @@ def failed_start(
 
 
 def _obstacle_of(error: Exception, directory: Path) -> Obstacle | None:
+    """Returns the obstacle that caused the error, or None if the error has another cause."""
     for cause in _with_causes(error):
         match cause:
             case ShortageError():

@@ -27,7 +27,7 @@ class NodeOptions:
     idle_gpus: tuple[str, ...] = ()
     """Why the node has taken the CPU although the machine has a GPU."""
     is_sharded: bool = False
-    """Whether the ranks share out the model between them."""
+    """Whether the model is sharded across the ranks."""
     attaches: bool = False
     """Whether a script is the learner, and the node starts none."""
     via: tuple[str, ...] = ()
@@ -35,29 +35,30 @@ class NodeOptions:
     announced: tuple[str, ...] = ()
     """See `HostOptions.announced`."""
     upnp: bool = True
+    """Whether the node may open its port on the router by UPnP."""
     tunnel: TunnelUse = "auto"
     rollouts: bool = False
-    """Whether to answer completions, too; in an RL run a node generates in any case."""
+    """Whether the node also serves completions. In an RL run it generates text in any case."""
     rollout_backend: str = TORCH
     pacing_target_s: float | None = None
     """The seconds per token above which a completion is late; None derives it from the answers."""
     supervisor_fd: int | None = None
     """See `stop_signals`."""
     forkserver: Forkserver | None = None
-    """Makes learners and rollout workers at once."""
+    """The forkserver that starts learners and rollout workers quickly, if there is one."""
     preferences: Preferences = field(default_factory=Preferences)
     data: tuple[str, ...] = ()
     """The member's own data, as absolute paths or patterns."""
     base: Path | None = None
     """A folder with the checkpoint that the run adapts."""
     allowed_code: str | None = None
-    """The digest of the run's code, or its beginning, to which the person agrees."""
+    """The digest of the run's code that the user has agreed to run, or a prefix of that digest."""
     stays: bool = False
     """Whether to keep serving once the run is finished."""
     wants_credit: bool = False
-    """Whether the person agrees to be named in the model card."""
+    """Whether the user agrees to be named in the model card."""
     say: Callable[[str], None] = lambda _lines: None
-    """Shows lines to the person."""
+    """A function that shows lines to the user."""
 
     def worker(self, spec: RunSpec) -> str:
         """Returns the backend of the node's rollout worker; empty if it has none."""
@@ -100,6 +101,8 @@ class NodeOptions:
             self._require_base(spec, spec.footprint.base_is_4bit)
 
     def _require_base(self, spec: RunSpec, is_4bit: bool) -> None:
+        """Raises UserError if this node cannot load the run's frozen base in the chosen
+        precision."""
         if not is_4bit:
             if spec.rl and spec.rl.is_tolerant and self.preferences.precision == "4bit":
                 raise UserError(

@@ -23,7 +23,7 @@ def after_request(
     situation: Situation,
     machine: Machine,
 ) -> Record:
-    """Raises UserError, in which case nothing has changed."""
+    """Returns the record after a user's request. Raises UserError if the request is invalid."""
     if action == "limits":
         limits = record.limits.changed(fields, machine)
         pause_state = record.standing
@@ -56,6 +56,7 @@ def store_request(directory: Path, action: str, fields: Mapping[str, object]) ->
 
 
 def control_of(record: Record, situation: Situation, threads: int) -> Control:
+    """Returns the pause, the limits and the traffic as the status shows them."""
     limits = record.limits
     pause = None if record.ended == "left" else decide(limits, record.standing, situation)
     period = limits.traffic.period if limits.traffic else "day"

@@ -1,6 +1,6 @@
-"""Checks that this machine has the memory and disk that `estimates` names.
+"""Checks that this machine has the memory and disk space that `estimates.py` predicts.
 
-Each check raises ShortageError, a UserError, with both figures.
+A failed check raises ShortageError, a UserError that states what is needed and what is free.
 """
 
 import asyncio
@@ -57,7 +57,8 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 
 FREE_GPU_BYTES = ChildFunction("p2pdiloco_daemon.limits.resources", str, NoneType, int)
-"""A CUDA context in the daemon would take hundreds of megabytes for as long as that lives."""
+"""Asks a child process for a GPU's free memory. In the daemon, a CUDA context would take hundreds
+of megabytes for as long as the daemon runs."""
 
 GPU_TIMEOUTS = Timeouts(total_s=120.0)
 
@@ -65,13 +66,17 @@ logger = logging.getLogger(__name__)
 
 
 def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
+    """Estimates the memory of a node with these options, including its rollout worker."""
     ranks = _devices(options), options.preferences, options.is_sharded
     return estimate_memory(spec, *ranks, options.worker(spec))
 
 
 def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
-    """What a node must have. Before protocol 6 its worker counts only as in 0.2.0, so that an
-    upgrade locks no member out."""
+    """Estimates the memory that a node must have to be allowed to start.
+
+    Before protocol 6, the worker is counted as in release 0.2.0, so that an upgrade locks no member
+    out.
+    """
     if spec.features.counts_worker_memory:
         return memory_to_join(spec, options)
     needs = estimate_memory(spec, _devices(options), options.preferences, options.is_sharded, None)
@@ -99,8 +104,11 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
 def write_cache_to_join(
     spec: RunSpec, options: NodeOptions, limit_bytes: int | None, threads: int = 1
 ) -> WriteCache:
-    """Sizes a member's cache from the memory that is free and within the limit. It leaves a CPU
-    learner room for its fastest fit, and any other for the moments that it saves. Blocks."""
+    """Sizes a member's write cache from the memory that is free and within the limit.
+
+    A learner on the CPU keeps room for its fastest fit. Any other learner keeps room for the
+    optimizer moments that it saves. The call blocks.
+    """
     assert spec.genesis
     needs, wanted = memory_to_join(spec, options), options.preferences
     fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=threads), wanted)
@@ -114,7 +122,11 @@ def write_cache_to_join(
 
 
 def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
-    """Sizes an observer's cache, leaving room for evaluation and three models. Blocks."""
+    """Sizes an observer's write cache. The call blocks.
+
+    If the observer evaluates (`scores`), room is left for the evaluation and for three copies of
+    the weights.
+    """
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
     scoring = scorer_bytes(spec) + 3 * weights if scores else 0
@@ -134,7 +146,7 @@ def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
 
 
 def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
-    """Checks a bootstrap peer by a member's estimates, which are upper bounds for it. Blocks."""
+    """Checks a bootstrap peer's memory and disk by a member's higher estimates. The call blocks."""
     _require_host_memory(daemon_bytes(spec), free_host_bytes())
     _require_disk(spec, directory)
 
@@ -142,7 +154,7 @@ def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
 def _require(
     what: str, needed: int, free: int, advice: str = "", obstacle: Obstacle = "free_memory"
 ) -> str:
-    """Returns the figures in words."""
+    """Returns a sentence with both figures, or raises ShortageError if too little is free."""
     figures = f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"
     if needed > free:
         raise ShortageError(f"{figures}; {advice}" if advice else figures, obstacle)
@@ -165,7 +177,7 @@ def _warn_of_worker(what: str, needed: int, free: int) -> None:
 
 
 def _require_disk(spec: RunSpec, directory: Path) -> str | None:
-    """Returns None for a node that has stored a model already, which is not checked."""
+    """Checks the disk space and returns the figures. A node that has stored a model is exempt."""
     with disk_access(directory):
         if any(directory.glob("fragments/*/*.snapshot")):
             return None
@@ -181,6 +193,7 @@ def _devices(options: NodeOptions) -> tuple[str, ...]:
 
 
 def _advice(spec: RunSpec, options: NodeOptions) -> str:
+    """Returns the ways in which the user could make this run fit into memory."""
     wanted, ways = options.preferences, ["close other programs"]
     if not options.attaches:
         if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
@@ -195,6 +208,7 @@ def _advice(spec: RunSpec, options: NodeOptions) -> str:
 
 
 async def free_gpu_bytes(device: str) -> int:
+    """Returns a GPU's free memory. Raises UserError if the GPU does not work."""
     try:
         return await call_in_child(FREE_GPU_BYTES, device, GPU_TIMEOUTS)
     except ChildFailed as error:
@@ -204,7 +218,10 @@ async def free_gpu_bytes(device: str) -> int:
 
 
 def _ask_gpu(device: str) -> int:
-    """ROCm also lists GPUs for which it has no kernels. On those, a product fails or crashes."""
+    """Returns the GPU's free memory, after a test multiplication under ROCm.
+
+    ROCm also lists GPUs for which it has no kernels. On those, the multiplication fails or crashes.
+    """
     import torch
 
     free = free_memory_bytes(device)

@@ -18,6 +18,7 @@ _QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
 
 
 def this_machine() -> Machine:
+    """Returns this machine's total memory and usable cores."""
     return Machine(total_host_bytes(), usable_cores())
 
 
@@ -30,7 +31,8 @@ def usable_cores(root: Path = _ROOT) -> int:
 
 
 def tree_bytes(pid: int | None = None) -> int:
-    """Measures a process and its descendants. On Linux, shared pages count once (PSS)."""
+    """Returns the memory of a process and its descendants. On Linux, shared pages count
+    once (PSS)."""
     leader, total = psutil.Process(pid), 0
     for process in (leader, *leader.children(recursive=True)):
         with suppress(psutil.Error):  # it has just ended

@@ -1,7 +1,8 @@
-"""Plans the rollout worker's device, precision and cache beside the learner.
+"""Plans the rollout worker's device, precision and KV cache, given that a learner runs beside it.
 
-Both make the same plan when they start, so they agree on a precision without waiting for each
-other. One that starts later counts the other's memory twice, and takes less.
+The worker and the learner each make the same plan when they start, so they agree on a precision
+without waiting for each other. Whichever starts later sees the other's memory as used and also
+reserves room for it, and so takes less than it could.
 """
 
 import sys
@@ -26,12 +27,13 @@ from p2pdiloco_daemon.limits.backends import TORCH, VLLM
 from p2pdiloco_daemon.limits.workload_needs import workload_needs
 
 CACHE_BYTES_MIN = 1 << 28
-"""The least limit of the KV cache, which is allocated only as needed."""
+"""The smallest size limit of the KV cache. The cache is allocated only as it is needed."""
 CACHED_TRAJECTORIES = 2
-"""The least cache holds so many of the longest trajectories: a row, and its prefix for the next
-turn."""
+"""The smallest cache holds this many trajectories of the greatest length: one that is being
+generated, and its prefix for the next turn."""
 SPARE_SHARE = 0.5
-"""The cache's share of the memory that the plan leaves. Other programs need some too."""
+"""The cache gets this share of the memory that the plan leaves free. Other programs
+need some too."""
 _SPARE_TOKENS = 64
 """Rows are rounded up to multiples of this."""
 _LOGIT_ROWS = 256
@@ -42,28 +44,36 @@ _LOGIT_BYTES_ON_CPU, _LOGIT_BYTES = 8, 32
 
 @dataclass(frozen=True, slots=True)
 class WorkerPlan:
+    """The rollout worker's precision, and the memory that it may take."""
+
     precision: Precision
     cache_bytes: int
     total_bytes: int
-    """All that it may take on its device."""
+    """The most memory that the worker may take on its device, including the cache."""
 
 
 def rollout_device(spec: RunSpec, device: str) -> str:
-    """Returns the worker's device. Exact rollouts take the CPU in place of a GPU that may lack
-    float64."""
+    """Returns the rollout worker's device.
+
+    Exact rollouts need float64, so they run on the CPU if the GPU may lack it.
+    """
     return "cpu" if spec.rolls_out_exactly and not best_traits(device).has_float64 else device
 
 
 def shares_memory(spec: RunSpec, device: str) -> bool:
-    """Whether the worker takes from the memory of a learner on this device."""
+    """Returns whether the worker uses the same memory as a learner on this device."""
     return best_traits(device).shares_host_memory or rollout_device(spec, device) == device
 
 
 def plan_worker(
     spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_rows: int
 ) -> WorkerPlan:
-    """Gives the cache what is spare, up to `num_rows` rows and the prefixes of a whole step.
-    Outside RL, it takes up to one request that fills the model's context if that is more."""
+    """Plans the worker's precision and cache size.
+
+    The cache gets a share of the spare memory, but no more than it can use: `num_rows` rows and the
+    prefixes of a whole step. Outside RL, it may instead hold one request that fills the model's
+    context, if that is larger.
+    """
     fit = plan_learner(spec, device, wanted, backend)
     least = worker_bytes(spec, fit.precision, device.traits, backend)
     spare = USABLE_SHARE * device.free_bytes - learner_bytes(spec, fit, device.traits) - least
@@ -81,7 +91,7 @@ def plan_worker(
 def plan_learner(
     spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_failures: int = 0
 ) -> Fit:
-    """`plan_fit` for a learner that leaves room for a worker in the same precision."""
+    """Works like `plan_fit`, but leaves room for a worker in the same precision."""
 
     def beside(precision: Precision, preferences: Preferences) -> Fit:
         taken = int(worker_bytes(spec, precision, device.traits, backend) / USABLE_SHARE)
@@ -98,7 +108,8 @@ def plan_learner(
 def worker_bytes(
     spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU, backend: str = TORCH
 ) -> int:
-    """The least memory of a worker on its device, beyond what it shares with the learner."""
+    """Returns the least memory of a worker on its device, beyond what it shares with
+    the learner."""
     assert spec.genesis
     sizes, is_cpu = config_sizes(spec), traits.kind == "cpu"
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
@@ -114,15 +125,17 @@ def worker_bytes(
 
 
 def former_worker_bytes(spec: RunSpec) -> int:
-    """What 0.2.0 counted on the host for the worker of an RL run: three copies of what is trained,
-    and the least cache."""
+    """Returns the host memory that release 0.2.0 counted for the worker of an RL run.
+
+    That is three copies of the trained weights, and the smallest cache.
+    """
     assert spec.genesis
     cache = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
     return 3 * 4 * spec.genesis.num_parameters + cache
 
 
 def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """The keys and values of the longest sequence; 0 for a preset, where they are few."""
+    """Returns the KV cache size of the longest sequence. A preset's is small, and counts as 0."""
     return _sequence_bytes(spec, spec.data.sequence_length, precision, traits)
 
 

@@ -1,6 +1,6 @@
-"""Describes a run's workload in the terms that the estimates of memory need.
+"""Describes a run's workload in the terms that the memory estimates need.
 
-It follows from the spec alone, so a node knows it before it has chosen its `Workload`.
+The description follows from the spec alone, so a node has it before choosing its `Workload`.
 """
 
 from dataclasses import dataclass
@@ -10,7 +10,8 @@ from p2pdiloco.spec import RunSpec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadNeeds:
-    """The defaults are those of a run that learns from data."""
+    """What a workload adds to a node's memory. The defaults describe a run that learns
+    from data."""
 
     has_worker: bool = False
     """Whether every node has a rollout worker, and not only one that was asked to serve."""
