@@ -44,7 +44,8 @@ def encode_parts(
     parts: Iterable[Vector], num_values: int, wire: WireFormat, density: float | None = None
 ) -> bytes:
     """Encodes the concatenation of `parts`, without ever holding all of it in memory."""
-    quantizer, pieces = QUANTIZERS[wire], _as_pieces(parts, num_values)
+    quantizer = QUANTIZERS[wire]
+    pieces = _as_pieces(parts, num_values)
     if is_sparse(wire) and density is not None:
         return payload_of((SPARSE.pack(piece, density) for piece in pieces), num_values, wire)
     return payload_of(map(quantizer.pack, pieces), num_values, wire)
@@ -187,7 +188,9 @@ def _as_pieces(parts: Iterable[Vector], num_values: int) -> Iterator[Vector]:
         num_values -= part.size
         while part.size >= room:
             yield np.concatenate([*waiting, part[:room]]) if waiting else part[:room]
-            part, waiting, room = part[room:], [], PIECE_VALUES
+            part = part[room:]
+            waiting = []
+            room = PIECE_VALUES
         if part.size:
             waiting.append(part)
             room -= part.size
@@ -199,7 +202,8 @@ def _as_pieces(parts: Iterable[Vector], num_values: int) -> Iterator[Vector]:
 def _frames(view: memoryview, num_values: int) -> Iterator[memoryview]:
     position = _HEADER.size
     for _ in range(0, num_values, PIECE_VALUES):
-        yield (frame := _frame_at(view, position))
+        frame = _frame_at(view, position)
+        yield frame
         position += _LENGTH.size + len(frame)
     if position != len(view):
         raise PayloadError(f"{len(view) - position} bytes follow the last piece; expected none")

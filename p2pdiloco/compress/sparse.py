@@ -25,7 +25,9 @@ from p2pdiloco.errors import PayloadError
 
 CHUNK_VALUES = 4096
 """The top-k selection and the two magnitudes apply to chunks of this many values."""
-DENSITY_MIN, DENSITY_DEFAULT, DENSITY_MAX = 1 / 256, 1 / 32, 1 / 2
+DENSITY_MIN = 1 / 256
+DENSITY_DEFAULT = 1 / 32
+DENSITY_MAX = 1 / 2
 
 Positions: TypeAlias = npt.NDArray[np.intp]
 _Halves: TypeAlias = npt.NDArray[np.uint16]
@@ -33,8 +35,11 @@ _Halves: TypeAlias = npt.NDArray[np.uint16]
 _SKIPPED = 63
 _SKIP = _SKIPPED << 2
 
-_LEVEL_MIN, _LEVEL_MAX = 0x0080, 0x7F7F
-"""The bits of the positive, normal, finite bf16. Some machines flush subnormal numbers to zero."""
+_LEVEL_MIN = 0x0080
+"""The bit pattern of the smallest positive normal bf16. Some machines flush smaller numbers to
+zero."""
+_LEVEL_MAX = 0x7F7F
+"""The bit pattern of the largest finite bf16."""
 
 _TIE_RANKS = np.arange(CHUNK_VALUES, dtype=np.int32) * 2531 % CHUNK_VALUES
 """Decides between equal magnitudes, which abound in merges. Steps of the golden ratio spread the
@@ -161,7 +166,8 @@ def _fit_levels(magnitudes: Vector) -> tuple[_Halves, Vector]:
     sum_low = sum_high[:, -1:] - sum_high
     num_high = np.arange(1.0, falling.shape[1] + 1)
     num_low = np.maximum(np.count_nonzero(magnitudes, axis=1)[:, None] - num_high, 1)
-    low, high = sum_low / num_low, sum_high / num_high
+    low = sum_low / num_low
+    high = sum_high / num_high
     best = np.arange(len(falling)), (low * sum_low + high * sum_high).argmax(axis=1)
     bits = np.stack([low[best], high[best]], axis=1).astype(np.float32).view(np.uint32)
     return ((bits + 0x8000) >> 16).clip(_LEVEL_MIN, _LEVEL_MAX).astype(np.uint16), falling[best]

@@ -51,9 +51,9 @@ def by_products(
     has_training = any(_TRAINING.search(p.name.lower()) for f in files for p in below[f])
 
     def is_model(place: PurePath, file: PurePath) -> bool:
-        return bool(_OF_A_MODEL.fullmatch(place.name.lower())) or (
-            place != file and holds_model(place)
-        )
+        if _OF_A_MODEL.fullmatch(place.name.lower()):
+            return True
+        return place != file and holds_model(place)
 
     def is_log(place: PurePath, _file: PurePath) -> bool:
         return bool(_LOG.fullmatch(place.name.lower()))
@@ -70,11 +70,12 @@ def by_products(
 
     found: dict[PurePath, tuple[str, PurePath]] = {}
     kinds = {MODEL: is_model, LOG: is_log, TEST: is_test, WORKBOOK: is_workbook}
-    for cause, tells in kinds.items():
-        places = ((f, p) for f in files if f not in found for p in below[f] if tells(p, f))
+    for cause, matches in kinds.items():
+        places = ((f, p) for f in files if f not in found for p in below[f] if matches(p, f))
         more = {file: (cause, place) for file, place in places}
-        others = (f for f in files if not (f in found or f in more or f.suffix.lower() in _NO_DATA))
-        if tells is is_model or any(others):
+        remaining = (file for file in files if file not in found and file not in more)
+        has_other_data = any(file.suffix.lower() not in _NO_DATA for file in remaining)
+        if matches is is_model or has_other_data:
             found |= more
     return found
 

@@ -55,9 +55,8 @@ def flaw_of_merge(
             return "its payload has another norm than it declares"
     except PayloadError:
         return "its payload is malformed"
-    if _distance(claimed, EncodedVector(right.payload, fragment.size, wire)) > (
-        DISTANCE_MAX * right.norm
-    ):
+    recomputed = EncodedVector(right.payload, fragment.size, wire)
+    if _distance(claimed, recomputed) > DISTANCE_MAX * right.norm:
         return "its payload is not the merge of its contributions"
     if record.discounted < right.discounted - len(parts):  # each part's count is rounded
         return "it counts tokens that its contributions do not show"

@@ -20,7 +20,11 @@ from p2pdiloco.planning.scaling import Counters
 OTHERS_MIN = 2
 """The fewest other voices that a comparison needs. If there are only two contributions, nobody can
 tell which of them is wrong."""
-LENGTH_SLACK, STEPS_SLACK = 2.0, 3.0
+LENGTH_SLACK = 2.0
+"""A contribution is scaled down if it is more than this many times as long as its steps explain."""
+STEPS_SLACK = 3.0
+"""A contribution loses weight if it claims more than this many times the steps that its length
+explains."""
 DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
 
@@ -92,11 +96,12 @@ def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess
     A zero gradient is never used as a reference.
     """
     parts = [(max(1, each.steps), size.length) for each, size in zip(counters, sizes, strict=True)]
-    measures = [j for j, (_, length) in enumerate(parts) if length > 0]
-    return [
-        _excess(*part, [[parts[j] for j in voice] for voice in voices_on(i, measures, counters)])
-        for i, part in enumerate(parts)
-    ]
+    references = [j for j, (_, length) in enumerate(parts) if length > 0]
+    excesses = []
+    for i, (steps, length) in enumerate(parts):
+        voices = [[parts[j] for j in voice] for voice in voices_on(i, references, counters)]
+        excesses.append(_excess(steps, length, voices))
+    return excesses
 
 
 def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[list[int]]:
@@ -109,7 +114,9 @@ def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[
     for j in among:
         members.setdefault(parts[j].member, []).append(j)
     own = [[j] for j in members.pop(parts[index].member, ()) if j != index]
-    return next((each for each in ([*members.values()], own) if len(each) >= OTHERS_MIN), [])
+    if len(members) >= OTHERS_MIN:
+        return list(members.values())
+    return own if len(own) >= OTHERS_MIN else []
 
 
 def _excess(

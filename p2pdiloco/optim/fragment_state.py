@@ -121,7 +121,8 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     """
     view = memoryview(buffer).cast("B")
     has_momentum = _has_momentum(view)  # the digest tells the two formats apart
-    if len(view) != (num_bytes := packed_state_bytes(num_values, has_momentum)):
+    num_bytes = packed_state_bytes(num_values, has_momentum)
+    if len(view) != num_bytes:
         raise PayloadError(
             f"a packed state of {len(view)} bytes; {num_values} values take {num_bytes}"
         )
@@ -133,7 +134,8 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
             f"expected {expected!r}, fragment {fragment}, {num_values} values"
         )
     values = np.frombuffer(view, np.float32, offset=_HEADER.size)
-    anchor, momentum = values[:num_values], values[num_values:]
+    anchor = values[:num_values]
+    momentum = values[num_values:]
     state = make_state(fragment, version, anchor, momentum)
     if state.digest != digest:
         raise PayloadError(f"a packed state with digest {state.digest}; expected {digest}")

@@ -51,7 +51,8 @@ def merge(
     A single learner's outer gradient comes back unchanged. Learners with weight 0 are left out.
     Raises ValueError if no learner has weight, or if the arguments do not fit together.
     """
-    merged, start = np.empty(fragment.size, np.float32), 0
+    merged = np.empty(fragment.size, np.float32)
+    start = 0
     for part in merged_parts(deltas, weights, fragment, rule):
         merged[start : start + part.size] = part
         start += part.size

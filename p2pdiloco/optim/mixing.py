@@ -52,7 +52,8 @@ def disagreement_limit(
         S = rho2 / (1 - mu^2)        C = -lr ((1 + mu) rho2 + mu^3 S) / (1 - mu rho1)
         V = (lr^2 ((1 + mu)^2 rho2 + mu^4 S) - 2 lr mu^2 rho1 C) / (1 - rho1)
     """
-    lr, mu = learning_rate, momentum_factor
+    lr = learning_rate
+    mu = momentum_factor
     momentum = rho2 / (1 - mu**2)
     crossed = -lr * ((1 + mu) * rho2 + mu**3 * momentum) / (1 - mu * rho1)
     entering = lr**2 * ((1 + mu) ** 2 * rho2 + mu**4 * momentum)
@@ -145,7 +146,8 @@ class Continuation:
         cls, state: WorkerState, mixed_start: Vector, learning_rate: float, momentum_factor: float
     ) -> "Continuation":
         """Computes the continuation of the round that starts from `state`."""
-        lr, mu = np.float32(learning_rate), np.float32(momentum_factor)
+        lr = np.float32(learning_rate)
+        mu = np.float32(momentum_factor)
         share = lr * (np.float32(1) + mu)
         base = mixed_start - share * state.start
         base -= lr * mu * mu * state.momentum
@@ -169,7 +171,8 @@ def end_tensors(slots: Iterable[TensorSlot]) -> frozenset[str]:
     name, as in `model.layers.0.mlp.up_proj.weight`.
     """
     slots = list(slots)
-    numbers = sorted({n for slot in slots if (n := _layer(slot)) is not None})
+    layers = (_layer(slot) for slot in slots)
+    numbers = sorted({number for number in layers if number is not None})
     shallow = numbers[:SHALLOW_LAYERS]
     return frozenset(slot.name for slot in slots if slot.is_embedding or _layer(slot) in shallow)
 

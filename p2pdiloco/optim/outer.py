@@ -70,7 +70,8 @@ class OuterStep:
         parts = max(1, (2 * PARTS * period_steps + inner_steps) // (2 * inner_steps))
         if parts >= PARTS or momentum == 0.0:
             return cls.usual(learning_rate, momentum)
-        root, decay = sqrt(sqrt(sqrt(momentum))), 1.0
+        root = sqrt(sqrt(sqrt(momentum)))
+        decay = 1.0
         for _ in range(parts):
             decay *= root
         ratio = decay / momentum

@@ -37,7 +37,8 @@ class Allocator:
     ) -> npt.NDArray[np.float32]:
         """Concatenates codec-sized pieces into a new vector, which must not be written
         afterwards."""
-        values, start = self.allocate(4 * num_values).view(np.float32), 0
+        values = self.allocate(4 * num_values).view(np.float32)
+        start = 0
         for part in parts:
             assert part.dtype == np.float32 and part.size == min(PIECE_VALUES, num_values - start)
             self._put(values, start, part)
@@ -56,7 +57,8 @@ def release(values: npt.NDArray[Any] | memoryview) -> None:
 
     The part can still be read, but must never be written again.
     """
-    if isinstance(mapping := buffer_of(values), PagedBuffer):
+    mapping = buffer_of(values)
+    if isinstance(mapping, PagedBuffer):
         start = np.asarray(values).ctypes.data - np.asarray(mapping).ctypes.data
         mapping.release(start, start + values.nbytes)
 

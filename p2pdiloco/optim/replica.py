@@ -165,9 +165,9 @@ class Replica:
         """
         if self.fragments[fragment].holds_buffers:
             return "float32"
-        return (
-            DENSE_WIRE if density == DENSE and self.is_sparse and self._may_be_dense else self.wire
-        )
+        if density == DENSE and self.is_sparse and self._may_be_dense:
+            return DENSE_WIRE
+        return self.wire
 
     def _wires_of(self, fragment: int) -> tuple[WireFormat, WireFormat]:
         return self.wire_of(fragment), self.wire_of(fragment, DENSE)
@@ -240,9 +240,11 @@ class Replica:
         decay = self._error_decay - (self._error_lookahead if lookahead is None else lookahead)
         parts = candidates(differences(base.anchor, local), error, decay)
         candidate = self.scratch.collect(measured(parts, lengths), local.size)
-        if (factor := self._clip_factor(math.hypot(*lengths), base)) != 1:
+        factor = self._clip_factor(math.hypot(*lengths), base)
+        if factor != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
-        wire, density = self.wire_of(fragment, density), _clamped(density or self._density)
+        wire = self.wire_of(fragment, density)
+        density = _clamped(density or self._density)
         return SparseGradient(candidate, encode_parts(pieces(candidate), local.size, wire, density))
 
     def rebased(self, local: Vector, parent: FragmentState) -> Vector:
@@ -289,8 +291,10 @@ class Replica:
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
     ) -> bytes:
         """Works like `merge`, but always clips the result, so that it is a valid contribution."""
-        size, density = self.fragments[fragment].size, self._merge_density(density, len(parts))
-        payload, wire = self._merged(fragment, parts, density), self.wire_of(fragment, density)
+        size = self.fragments[fragment].size
+        density = self._merge_density(density, len(parts))
+        payload = self._merged(fragment, parts, density)
+        wire = self.wire_of(fragment, density)
         merged = EncodedVector(payload, size, wire)
         factor = self._clip_factor(norm_of_parts(merged.sent_values()), self._newest(fragment))
         if factor == 1:
@@ -310,8 +314,10 @@ class Replica:
         A `norm_limit` of 0 means no limit. The merge reads no state, so an audit can repeat it
         later.
         """
-        layout, density = self.fragments[fragment], self._merge_density(density, len(parts))
-        rule, wire = self._rule_of(fragment, density), self.wire_of(fragment, density)
+        layout = self.fragments[fragment]
+        density = self._merge_density(density, len(parts))
+        rule = self._rule_of(fragment, density)
+        wire = self.wire_of(fragment, density)
         return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
 
     def aggregate_robustly(
@@ -327,9 +333,11 @@ class Replica:
 
     def audit(self, record: Record, payload: Buffer, inputs: Sequence[Buffer]) -> str | None:
         """Returns the reason why the merge is false, or None. See `flaw_of_merge`."""
-        layout, density = self.fragments[record.fragment], record.density or None
+        layout = self.fragments[record.fragment]
+        density = record.density or None
         cut_to = self._merge_density(density, len(inputs))
-        rule, wire = self._rule_of(record.fragment, cut_to), self.wire_of(record.fragment, cut_to)
+        rule = self._rule_of(record.fragment, cut_to)
+        wire = self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
         return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
 
@@ -340,8 +348,10 @@ class Replica:
     def _merged(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float
     ) -> bytes:
-        deltas, weights = [delta for delta, _ in parts], [weight for _, weight in parts]
-        layout, rule = self.fragments[fragment], self._rule_of(fragment, density)
+        deltas = [delta for delta, _ in parts]
+        weights = [weight for _, weight in parts]
+        layout = self.fragments[fragment]
+        rule = self._rule_of(fragment, density)
         return merge_payload(
             deltas, weights, layout, rule, self.wire_of(fragment, density), density
         )
@@ -376,7 +386,8 @@ class Replica:
         A result that matches the record's digest is correct, so the base state is hashed only if
         something goes wrong.
         """
-        base, state = self._held_at(record.fragment, record.version - 1), None
+        base = self._held_at(record.fragment, record.version - 1)
+        state = None
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
         members = self.members_of(record.contributors)
@@ -397,7 +408,8 @@ class Replica:
         members: float,
         declared_norm: float | None = None,
     ) -> FragmentState:
-        fragment, version = base.fragment, base.version + 1
+        fragment = base.fragment
+        version = base.version + 1
         delta = self.open(fragment, payload)
         length = norm_of_parts(delta.sent_values())
         self._check_norm(length / 2, base)  # quantizing twice may lengthen it
@@ -405,15 +417,17 @@ class Replica:
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
         is_last = delta.is_sparse != self.is_sparse and not self.mixes_codecs
         is_mean = self.fragments[fragment].holds_buffers or is_last
-        rate = (self._outer_learning_rate if rate is None else rate) * self._outer_factor(members)
-        rate = 1.0 if is_mean else rate
+        if rate is None:
+            rate = self._outer_learning_rate
+        rate = 1.0 if is_mean else rate * self._outer_factor(members)
         if not self.stores_momentum:
             parts = descended(base.anchor, delta, np.float32(rate))
             anchor = self.scratch.collect(parts, base.anchor.size)
             return make_state(fragment, version, anchor, NO_MOMENTUM)
-        step = (
-            OuterStep.usual(rate, 0.0) if is_mean else self._outer_step(period_steps, rate, members)
-        )
+        if is_mean:
+            step = OuterStep.usual(rate, 0.0)
+        else:
+            step = self._outer_step(period_steps, rate, members)
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
@@ -429,7 +443,8 @@ class Replica:
 
     def _outer_step(self, period_steps: int | None, rate: float, members: float) -> OuterStep:
         momentum = self._outer_momentum
-        if decay := self._trend_decay:
+        decay = self._trend_decay
+        if decay:
             share = scaling.trend_gain(members) / self._outer_factor(members)
             return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:

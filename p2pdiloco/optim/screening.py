@@ -20,7 +20,10 @@ from p2pdiloco.protocol.suspicion import Finding
 
 EVIDENCE = 0.35
 """The weight of one finding, chosen so that three findings in a row make a suspicion."""
-OVERSIZED_AT, INFLATED_AT = 5.0, 6.0
+OVERSIZED_AT = 5.0
+"""A contribution is oversized above this multiple of the length that its steps explain."""
+INFLATED_AT = 6.0
+"""A claim is inflated above this multiple of the steps that the contribution's length explains."""
 LONGER_AT = 1.5
 """Norms level off in long periods, so a clearly longer contribution is never called inflated."""
 PIECES_MAX = 4
@@ -29,12 +32,19 @@ takes 64 MiB for 64 contributors."""
 STEPS_RATIO_MAX = 2.5
 """Members whose steps differ by more than this factor are not compared, because honest members of
 very different speeds hardly agree."""
-COSINE_MIN, DEVIATIONS_MIN = 0.015, 4.0
-"""The others must agree by this cosine, and by so many standard deviations of a random one."""
-HARMFUL_BELOW, HELPFUL_ABOVE = 0.2, 0.5
-"""Shares of the agreement among the others."""
-OPPOSED_BELOW, UNRELATED_ABOVE = -0.5, -0.2
-"""The same for changes. Other data gives 0 to 1, and a flipped sign the negative of that."""
+COSINE_MIN = 0.015
+"""The smallest cosine that counts as agreement among the other members."""
+DEVIATIONS_MIN = 4.0
+"""That cosine must also be this many standard deviations above the cosine of random vectors."""
+HARMFUL_BELOW = 0.2
+"""A contribution is harmful if its agreement is below this share of that among the others."""
+HELPFUL_ABOVE = 0.5
+"""Above this share, a contribution is evidence in its sender's favor."""
+OPPOSED_BELOW = -0.5
+"""Like `HARMFUL_BELOW`, for the changes that `Responses` compares. A member with different data has
+a share between 0 and 1, and a member that flips its sign has the negative of that."""
+UNRELATED_ABOVE = -0.2
+"""Like `HELPFUL_ABOVE`, for the changes that `Responses` compares."""
 OPPOSED_CLARITY = 2.0
 """An opposing cosine must be this many times the smallest significant cosine. If members agree only
 in pairs, an honest member opposes a partner with a flipped sign, but hardly opposes the median."""
@@ -51,8 +61,11 @@ _Sketch = npt.NDArray[np.float16]
 
 def size_findings(parts: Sequence[Contributor], sizes: Sequence[Size]) -> list[Finding]:
     """Returns findings on whether each contribution's length and claimed steps fit each other."""
-    pairs = zip(parts, excesses_of(parts, sizes), strict=True)
-    return [each for part, excess in pairs if excess for each in _judge(PeerId(part.peer), excess)]
+    findings: list[Finding] = []
+    for part, excess in zip(parts, excesses_of(parts, sizes), strict=True):
+        if excess:
+            findings.extend(_judge(PeerId(part.peer), excess))
+    return findings
 
 
 def direction_findings(
@@ -103,7 +116,8 @@ class Responses:
         known = [i for i, part in enumerate(parts) if part.peer in before]
         if before is now or not known:
             return []
-        parts, sizes = [parts[i] for i in known], [sizes[i] for i in known]
+        parts = [parts[i] for i in known]
+        sizes = [sizes[i] for i in known]
         changes = np.array([now[p.peer] - before[p.peer] for p in parts], np.float64)
         findings = []
         for peer, (own, usual), clarity in _agreements(parts, sizes, *_cosines([changes])):
@@ -149,8 +163,11 @@ def _agreements(
     overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
     corrected = cosines / np.outer(overlap, overlap)
     present = [i for i in range(len(parts)) if cosines[i, i]]
-    for i in present + [i for i, size in enumerate(sizes) if not (size.norm or cosines[i, i])]:
-        if voices := voices_on(i, (j for j in present if _are_alike(parts[i], parts[j])), parts):
+    zeros = [i for i, size in enumerate(sizes) if not (size.norm or cosines[i, i])]
+    for i in present + zeros:
+        alike = [j for j in present if _are_alike(parts[i], parts[j])]
+        voices = voices_on(i, alike, parts)
+        if voices:
             peer = PeerId(parts[i].peer)
             yield peer, _agreement(corrected, i, voices), _agreement(clarity, i, voices)
 
@@ -196,7 +213,8 @@ def _sampled(deltas: Sequence[EncodedVector], rng: Random) -> Iterator[_Matrix]:
 
 def _cosines(pieces: Iterable[_Matrix]) -> tuple[_Matrix, int]:
     """Returns the cosines of all pairs of rows, and the number of values in a row."""
-    products, num_values = np.zeros((1, 1)), 0
+    products = np.zeros((1, 1))
+    num_values = 0
     for rows in pieces:
         products = products + rows @ rows.T
         num_values += rows.shape[1]

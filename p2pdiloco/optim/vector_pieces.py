@@ -40,7 +40,8 @@ def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterato
         if delta.is_sparse:
             positions, values = delta.entries(index)
             stepped = piece.copy()
-            stepped[positions] = changed = stepped.take(positions) - values * rate
+            changed = stepped.take(positions) - values * rate
+            stepped[positions] = changed
         else:
             stepped = changed = piece - delta[start : start + piece.size] * rate
         check_finite(changed)
