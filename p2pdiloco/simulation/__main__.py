@@ -24,7 +24,8 @@ TRIALS = {
 
 def main(seed: str, strategy: str = "quorum", num_seeds: str = "1") -> int:
     """Runs consecutive seeds, and returns the exit status: 1 if any broke a promise."""
-    seeds, num_broken = range(int(seed), int(seed) + int(num_seeds)), 0
+    seeds = range(int(seed), int(seed) + int(num_seeds))
+    num_broken = 0
     for each in seeds:
         try:
             world = TRIALS[strategy](each, _print_trace if len(seeds) == 1 else None)

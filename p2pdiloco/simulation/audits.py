@@ -16,8 +16,10 @@ from p2pdiloco.simulation.machine import Contribution, Machine
 from p2pdiloco.simulation.runtime import STALL_S, Runtime
 
 SCREEN_S = AUDIT_S = 0.05
-EVIDENCE, PARTS_MIN = 0.35, 3
-"""The weight of a finding, and the parts that a comparison needs, as in `optim.screening`."""
+EVIDENCE = 0.35
+"""The weight of a finding, as in `optim.screening`."""
+PARTS_MIN = 3
+"""The fewest contributions that real screening can compare."""
 ERROR_RATE = 0.02
 """The share of findings that are wrong."""
 
@@ -29,7 +31,8 @@ def merged_digest(inputs: Iterable[str]) -> str:
 
 def keep_input(machine: Machine, contribution: Contribution) -> None:
     """Keeps a contribution for auditors, and drops those of the fragment's older versions."""
-    p, oldest = contribution.round.fragment, contribution.round.version - ROLLBACK_MAX
+    p = contribution.round.fragment
+    oldest = contribution.round.version - ROLLBACK_MAX
     kept = machine.inputs.items()
     machine.inputs = {key: r for key, r in kept if r.fragment != p or r.version > oldest}
     machine.inputs[contribution.digest] = contribution.round
@@ -45,7 +48,8 @@ class Audits:
         """Reports a finding on each contribution, if there are enough to compare."""
         if len(action.parts) < PARTS_MIN:
             return
-        world, pulled = self.world, machine.pulled[action.round]
+        world = self.world
+        pulled = machine.pulled[action.round]
         findings = tuple(self._finding(pulled[part.peer]) for part in action.parts)
         screened = events.ContributionsScreened(findings)
         world.compute(machine, SCREEN_S, partial(world.handle, machine, screened))
@@ -53,13 +57,17 @@ class Audits:
     def _finding(self, contribution: Contribution) -> Finding:
         conduct = self.world.machines[contribution.peer].conduct
         is_inflated = conduct.steps_factor > 1
-        is_bad = (is_inflated or conduct.is_harmful) != (self.world.rng.random() < ERROR_RATE)
+        is_guilty = is_inflated or conduct.is_harmful
+        is_mistaken = self.world.rng.random() < ERROR_RATE
+        is_bad = is_guilty != is_mistaken
         evidence = EVIDENCE if is_bad else -EVIDENCE
         return Finding(contribution.peer, "inflated" if is_inflated else "harmful", evidence)
 
     def audit(self, machine: Machine, action: actions.AuditMerge) -> None:
         """Fetches all inputs at once, each from the first of the candidates that serves it."""
-        world, record, done_at = self.world, action.record, self.world.now
+        world = self.world
+        record = action.record
+        done_at = self.world.now
         for author, (wanted, num_bytes, _) in _inputs_of(record):
             peers = (machine.name, author, *action.donors)
             source = next((p for p in peers if self._serves(machine, p, wanted)), None)
@@ -74,7 +82,9 @@ class Audits:
     def _serves(self, machine: Machine, peer: PeerId, wanted: str) -> bool:
         """Returns whether `peer` would give `machine` the contribution with the digest `wanted`."""
         other = self.world.reaches(machine, peer)
-        if not other or (other is not machine and (other.lying or other.conduct.withholds)):
+        if not other:
+            return False
+        if other is not machine and (other.lying or other.conduct.withholds):
             return False
         return wanted in other.inputs or any(wanted in kept for kept in other.disk.proofs.values())
 

@@ -64,11 +64,13 @@ def _repeat(world: World, duration_s: float, callback: Callable[[], None]) -> No
 
 def _forge(world: World, machine: Machine) -> None:
     """Sends one of the three kinds of false merge record to all other machines."""
-    node, rng = machine.node, world.rng
+    node = machine.node
+    rng = world.rng
     if not node:
         return
     fragment = rng.randrange(world.swarm.num_fragments)
-    chain, state = node.state.registers[fragment].chain, machine.replica[fragment]
+    chain = node.state.registers[fragment].chain
+    state = machine.replica[fragment]
     if chain is None or state is None or state.version != chain.version:
         return
     others = [peer for peer in world.machines if peer != machine.name]
@@ -86,9 +88,11 @@ def _forge(world: World, machine: Machine) -> None:
 def _forged(world: World, machine: Machine, state: State, fragment: int) -> Record:
     """Invents a self-consistent record that extends this machine's head."""
     assert machine.node
-    rng, register = world.rng, machine.node.state.registers[fragment]
+    rng = world.rng
+    register = machine.node.state.registers[fragment]
     assert register.chain
-    payload, version = digest("garbage", rng.random()), state.version + 1
+    payload = digest("garbage", rng.random())
+    version = state.version + 1
     names = rng.sample(sorted(world.machines), rng.randint(1, len(world.machines)))
     parts = tuple(Contributor(name, rng.randint(1, 20_000), 10) for name in sorted(names))
     record = Record(
@@ -128,7 +132,8 @@ def _send_invalid(world: World, machine: Machine) -> None:
 def _invalid_message(world: World, machine: Machine) -> wire.Message:
     """Returns a message that passes the decoder but is wrong in every other way."""
     assert machine.node
-    rng, num = world.rng, world.swarm.num_fragments
+    rng = world.rng
+    num = world.swarm.num_fragments
     fragment = rng.randrange(2 * num)
     register = machine.node.state.registers[fragment % num]
     version = register.version + rng.choice((1, 2, 50))

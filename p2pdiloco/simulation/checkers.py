@@ -233,7 +233,7 @@ class Checkers:
         if not node or node.state.gone:
             return
         self._check_not_blocked(machine)
-        self._check_named(machine, node)
+        self._check_flagged(machine, node)
         if self._samples and not self._is_sampled(event):
             return
         for p in range(len(machine.replica)):
@@ -244,16 +244,20 @@ class Checkers:
         if not (isinstance(event, events.MessageArrived) and isinstance(event.message, Heartbeat)):
             self.hold(machine.name, out_of_bounds(self.world, machine, node.state))
 
-    def _check_named(self, machine: Machine, node: Node) -> None:
-        for peer, accusation in () if machine.is_faulty else node.state.faulty.items():
-            if peer in self.world.machines and not self._may_be_named(self.world.machines[peer]):
+    def _check_flagged(self, machine: Machine, node: Node) -> None:
+        """Checks that an honest node flags no honest member."""
+        if machine.is_faulty:
+            return
+        for peer, accusation in node.state.faulty.items():
+            if peer in self.world.machines and not self._may_be_flagged(self.world.machines[peer]):
                 raise self.broken(machine.name, f"it flags the honest {peer}: {accusation.reason}")
 
-    def _may_be_named(self, machine: Machine) -> bool:
-        fellows = (each for each in self.world.machines.values() if each.invite == machine.invite)
-        return any(
-            each.is_faulty for each in (fellows if self.world.swarm.by_invite else [machine])
-        )
+    def _may_be_flagged(self, machine: Machine) -> bool:
+        """Returns whether the machine, or another that counts as the same member, is faulty."""
+        if not self.world.swarm.by_invite:
+            return machine.is_faulty
+        machines = self.world.machines.values()
+        return any(each.is_faulty for each in machines if each.invite == machine.invite)
 
     def _is_sampled(self, event: events.Event) -> bool:
         """Selects every event that changes a lineage, and one in `SAMPLED` of the others."""
@@ -266,7 +270,8 @@ class Checkers:
         It also checks that nodes with equal heads hold equal states.
         """
         register = node.state.registers[fragment]
-        chain, key = register.chain, (machine.name, fragment)
+        chain = register.chain
+        key = (machine.name, fragment)
         before = self._positions.get(key)
         if chain is None:
             if before or machine.replica[fragment]:
@@ -293,7 +298,8 @@ class Checkers:
     def _check_heavier(
         self, machine: Machine, before: _Position, register: FragmentProgress
     ) -> None:
-        chain, pursuit = register.chain, register.pursuit
+        chain = register.chain
+        pursuit = register.pursuit
         assert chain
         target = pursuit.lineage[-1] if pursuit else chain.head
         repaired = register.mended_at == machine.node.state.now if machine.node else False
@@ -395,7 +401,8 @@ class Checkers:
         """
         world = self.world
         for p in range(world.swarm.num_fragments):
-            rounds = [state.version if (state := m.replica[p]) else -1 for m in world.learners]
+            states = [machine.replica[p] for machine in world.learners]
+            rounds = [state.version if state else -1 for state in states]
             if max(rounds) - min(rounds) > 1:
                 raise self.broken("swarm", f"fragment {p}: members are in rounds {rounds}")
             for machine in world.learners:
@@ -415,7 +422,8 @@ class Checkers:
         run, the share `one_sided_max` of the exchanges may be one-sided.
         """
         mixings = self.world.mixings
-        if late := mixings.one_sided(since, until):
+        late = mixings.one_sided(since, until)
+        if late:
             raise self.broken("swarm", f"{late} exchanges count at one end, and nothing failed")
         share = mixings.one_sided(0.0, until) / max(1, len(mixings.counted))
         self.hold("swarm", promises.at_most("of the exchanges are one-sided", share, one_sided_max))

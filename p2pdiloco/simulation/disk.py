@@ -87,7 +87,8 @@ class FragmentLog:
         self.forget_gap()
 
     def forget_gap(self) -> None:
-        self.gap, self.missed = False, {}
+        self.gap = False
+        self.missed = {}
 
     def put_merge(self, record: Record, state: State) -> None:
         """Appends a merge, takes a snapshot if one is due, and prunes old entries."""
@@ -99,7 +100,8 @@ class FragmentLog:
         newest = self.snapshots[-1].state.version
         if record.version % SNAPSHOT_EVERY == 0 or record.version - newest > SNAPSHOT_EVERY:
             held = {each.state.version: each for each in (*self.snapshots, Snapshot(state, record))}
-            oldest, pinned = [*held][-SNAPSHOTS_KEPT:][0], versions_to_pin(record, held)
+            oldest = [*held][-SNAPSHOTS_KEPT:][0]
+            pinned = versions_to_pin(record, held)
             self.snapshots = [each for v, each in held.items() if v >= oldest or v in pinned[:1]]
             self.merges = {v: r for v, r in self.merges.items() if v > oldest or v in pinned[1:]}
 
@@ -124,7 +126,8 @@ class FragmentLog:
         if not self.snapshots:
             return None
         newest = self.snapshots[-1]
-        state, chain = newest.state, self._chain_to(newest)
+        state = newest.state
+        chain = self._chain_to(newest)
         while following := self.merges.get(chain.version + 1):
             chain.append(following)
             state = state.follow(following)
@@ -181,6 +184,7 @@ class Disk:
 
     def power_lost(self) -> None:
         """Drops the pending writes."""
-        self.waiting, self.free_at = 0, 0.0
+        self.waiting = 0
+        self.free_at = 0.0
         for log in self.fragments:
             log.forget_gap()

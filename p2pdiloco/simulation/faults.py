@@ -124,7 +124,8 @@ class Hang:
     def begin(self, world: World) -> None:
         learner = world.machines[self.name].learner
         if learner.alive and not learner.is_hung:
-            learner.stalled, learner.is_hung = learner.stalled + 1, True
+            learner.stalled += 1
+            learner.is_hung = True
 
     def end(self, world: World) -> None:
         machine = world.machines[self.name]

@@ -31,7 +31,8 @@ from p2pdiloco.simulation.goodput_parallel import (
 
 CHIPS = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
 LEARNERS = (2, 4, 8, 16)
-RIGID, ELASTIC = "rigid", "elastic"
+RIGID = "rigid"
+ELASTIC = "elastic"
 PUBLISHED: dict[tuple[str, int], int] = {
     (row, chips): percent
     for row, percents in {
@@ -96,7 +97,8 @@ class Question:
         for learners in self.learners:
             _require("learners", learners, 2, LEARNERS_MAX)
         _require("seeds", self.seeds, 1, SEEDS_MAX)
-        most, fewest = max(self.chips), min(self.chips)
+        most = max(self.chips)
+        fewest = min(self.chips)
         if self.learners and max(self.learners) > fewest:
             raise UserError(
                 f"{max(self.learners)} learners cannot share {fewest} chips: "

@@ -155,9 +155,11 @@ class _Meter:
         return sum(learner.steps_total * learner.step_s for learner in learners)
 
     def _sample(self) -> None:
-        world, worked_s = self.world, self._worked_s()
+        world = self.world
+        worked_s = self._worked_s()
         if worked_s > self._seen_s:
-            self._seen_s, self._since = worked_s, world.now
+            self._seen_s = worked_s
+            self._since = world.now
         self._longest_s = max(self._longest_s, world.now - self._since)
         world.at(world.now + LOOK_EVERY_S, self._sample)
 

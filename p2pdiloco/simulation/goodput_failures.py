@@ -103,7 +103,8 @@ class Failures:
     """The chips of one job: when the next one fails, and when slices that failed work again."""
 
     def __init__(self, cluster: Cluster, num_chips: float, rng: random.Random):
-        self._cluster, self._rng = cluster, rng
+        self._cluster = cluster
+        self._rng = rng
         self._rate = num_chips / cluster.interruption_s
         self._returns: list[float] = []
         self.next_s = rng.expovariate(self._rate)
@@ -136,7 +137,8 @@ class Standby:
     """Returned slices that wait for `standby_s`, and are gone afterwards."""
 
     def __init__(self, failures: Failures, standby_s: float):
-        self._failures, self._standby_s = failures, standby_s
+        self._failures = failures
+        self._standby_s = standby_s
         self._since: deque[float] = deque()
 
     def take(self, now: float) -> bool:

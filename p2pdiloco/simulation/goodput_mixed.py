@@ -70,7 +70,8 @@ def _merge(seed: int, grace_factor: float) -> tuple[float, float]:
         _vary(world, machine, rng)
     world.start_all()
     world.run(until=LEAD_S)
-    before, computing = set(world.records), []
+    before = set(world.records)
+    computing = []
     for sample in range(int(WINDOW_S / LOOK_EVERY_S)):
         world.run(until=LEAD_S + sample * LOOK_EVERY_S)
         computing += [machine.learner.stepping for machine in world.machines.values()]

@@ -48,7 +48,8 @@ def elastic_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iter
     """Yields runs endlessly, in time order. The gaps between them are the stops."""
     failures = Failures(cluster, num_chips, rng)
     num_slices = max(1.0, num_chips / cluster.slice_chips)
-    start, num_out = 0.0, 0
+    start = 0.0
+    num_out = 0
     while True:
         num_back, torn, end = _until_stop(failures, cluster.standby_s)
         yield Run(start, end, max(0.0, 1 - num_out / num_slices), torn)
@@ -61,7 +62,8 @@ def elastic_runs(cluster: Cluster, num_chips: float, rng: random.Random) -> Iter
 
 def _until_stop(failures: Failures, standby_s: float) -> tuple[int, bool, float]:
     """Returns the slices that came back meanwhile, whether a failure ends the run, and when."""
-    num_back, due = 0, math.inf
+    num_back = 0
+    due = math.inf
     while failures.next_return_s < min(failures.next_s, due):
         due = min(due, failures.take_return() + standby_s)
         num_back += 1
@@ -102,7 +104,8 @@ def stepping_s(jobs: Sequence[Sequence[Run]]) -> float:
 def uptime(jobs: Sequence[Sequence[Run]], span_s: float, resolution_s: float) -> float:
     """Returns the share of time in which any job trains, ignoring `resolution_s` per pause."""
     running = (run for runs in jobs for run in runs if run.speed > 0)
-    down_s, up_to = 0.0, 0.0
+    down_s = 0.0
+    up_to = 0.0
     for run in sorted(running, key=lambda run: run.start):
         down_s += max(0.0, run.start - up_to - resolution_s)
         up_to = max(up_to, run.end)

@@ -24,8 +24,9 @@ from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
 
 SESSION_S = 3 * 3600.0
+"""The mean time for which a machine stays on."""
 ABSENCE_S = 6 * 3600.0
-"""The mean times that a machine is on and off."""
+"""The mean time for which a machine stays off."""
 SESSION_SHAPE = 0.7
 """Weibull shape of both periods. Below 1, most sessions are short and a few last for days."""
 PAST_S = 14 * 24 * 3600.0
@@ -116,7 +117,8 @@ class _Population:
     """Schedules the sessions of all volunteers and collects their statistics."""
 
     def __init__(self, world: World, end: float):
-        self.world, self.end = world, end
+        self.world = world
+        self.end = end
         self.joins = 0
         self._since = 0.0
         self._records: set[str] = set()
@@ -144,7 +146,8 @@ class _Population:
 
     def count_from_now(self) -> None:
         world = self.world
-        self._since, self.joins = world.now, 0
+        self._since = world.now
+        self.joins = 0
         self._records = set(world.records)
         self._sample()
 
@@ -157,7 +160,8 @@ class _Population:
         self.world.at(self.world.now + RESOLUTION_S, self._sample)
 
     def result(self) -> Volunteers:
-        world, hours = self.world, (self.end - self._since) / 3600
+        world = self.world
+        hours = (self.end - self._since) / 3600
         online_s = {name: self._online_s(name) for name in world.machines}
         merges = [r for digest, r in world.records.items() if digest not in self._records]
         merged_s = self._merged_s(merges)

@@ -39,7 +39,8 @@ class Transfer:
 
     def next_item(self) -> bool:
         """Advances to the next item and returns whether there is one."""
-        self.item, self.donors = self.item + 1, list(self.catch_up.donors)
+        self.item += 1
+        self.donors = list(self.catch_up.donors)
         return self.item < self.num_items
 
     @property
@@ -58,9 +59,11 @@ def num_chunks(num_bytes: int) -> int:
 
 def _has_item(machine: Machine, transfer: Transfer) -> bool:
     """Whether the machine has the current item, in memory or on disk."""
-    if record := transfer.record():
+    record = transfer.record()
+    if record:
         return machine.has_merge(record)
-    p, info = transfer.catch_up.fragment, transfer.catch_up.snapshot
+    p = transfer.catch_up.fragment
+    info = transfer.catch_up.snapshot
     assert info
     return info in machine.offered(p) or any(e.has_snapshot(info) for e in machine.disk.logs_of(p))
 
@@ -68,7 +71,8 @@ def _has_item(machine: Machine, transfer: Transfer) -> bool:
 def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
     """Returns the kept target of the owner's rollback, or else the fallback."""
     assert machine.node
-    node, disk = machine.node.state, machine.disk
+    node = machine.node.state
+    disk = machine.disk
     if fragment in node.going_back:
         return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
     return disk.fallback[fragment] if disk.fallback and node.returns_to_fallback(fragment) else None
@@ -109,7 +113,8 @@ class ActionHandlers:
             self.world.handle(machine, failed)
             return
         num_bytes = self.world.swarm.bytes_at(machine.learner.density)
-        steps, tokens = steps * machine.conduct.steps_factor, tokens * machine.conduct.tokens_factor
+        steps = steps * machine.conduct.steps_factor
+        tokens = tokens * machine.conduct.tokens_factor
         made = Contribution(round_id, machine.name, base, steps, tokens, num_bytes)
         machine.shelf[round_id.fragment] = made
         answer = events.ContributionPrepared(round_id, steps, tokens, num_bytes, made.digest)
@@ -163,8 +168,11 @@ class ActionHandlers:
 
     def merge_group(self, machine: Machine, action: actions.MergeGroup) -> None:
         """Merges a group's contributions into one, for the upstream synchronizer to pull."""
-        world, round_id, parts = self.world, action.round, action.parts
-        pulled, num_bytes = machine.pulled[round_id], world.swarm.bytes_at(action.density)
+        world = self.world
+        round_id = action.round
+        parts = action.parts
+        pulled = machine.pulled[round_id]
+        num_bytes = world.swarm.bytes_at(action.density)
         world.check_merge(machine, round_id, parts)
         counters = sum(part.steps for part in parts), sum(part.tokens for part in parts)
         base = pulled[parts[0].peer].base
@@ -179,8 +187,11 @@ class ActionHandlers:
         world.compute(machine, MERGE_S, merged)
 
     def _merged(self, machine: Machine, action: actions.MergeRound) -> None:
-        world, round_id, parts = self.world, action.round, action.parts
-        pulled, state = machine.pulled.get(round_id), machine.replica[round_id.fragment]
+        world = self.world
+        round_id = action.round
+        parts = action.parts
+        pulled = machine.pulled.get(round_id)
+        state = machine.replica[round_id.fragment]
         if pulled is None:
             return
         if state is None or state.version != round_id.version - 1:
@@ -214,7 +225,8 @@ class ActionHandlers:
 
     def _put(self, machine: Machine, record: Record, state: State) -> None:
         p = record.fragment
-        machine.replica[p], machine.newest[p] = state, record
+        machine.replica[p] = state
+        machine.newest[p] = record
         log = machine.disk.fragments[p]
         if not self.world.write(machine, lambda: log.put_merge(record, state)):
             log.miss((record,))
@@ -230,7 +242,8 @@ class ActionHandlers:
         self.world.soon(machine, delay_s, lambda: self._records_arrive(machine, action))
 
     def _records_arrive(self, machine: Machine, action: actions.FetchRecords) -> None:
-        peer, fragment = action.peer, action.fragment
+        peer = action.peer
+        fragment = action.fragment
         other = self.reaches(machine, peer)
         answer: events.Event
         if self._is_file_server(peer):
@@ -239,7 +252,8 @@ class ActionHandlers:
         elif not other or not other.node:
             answer = events.RecordsFailed(peer, fragment, "unreachable")
         elif other is machine and (log := _log_to_return_to(machine, fragment)):
-            records = tuple(loaded[0].records) if (loaded := log.load()) else ()
+            loaded = log.load()
+            records = tuple(loaded[0].records) if loaded else ()
             answer = events.RecordsFetched(peer, fragment, records, log.offered())
         else:
             offered = other.offered(fragment)
@@ -310,7 +324,8 @@ class ActionHandlers:
     def _fastest_donor(self, transfer: Transfer) -> PeerId:
         """Picks the donor that would finish the next chunk soonest, or the first for a single
         chunk."""
-        world, at_once = self.world, transfer.donors[:DONORS_AT_ONCE]
+        world = self.world
+        at_once = transfer.donors[:DONORS_AT_ONCE]
         if num_chunks(self._num_bytes(transfer)) == 1:
             return at_once[0]
         chunk_bytes = self._chunk_bytes(transfer)
@@ -318,7 +333,8 @@ class ActionHandlers:
 
     def _carry_chunk(self, machine: Machine, donor: PeerId, transfer: Transfer) -> float:
         """Sends one chunk over the network, and returns the seconds until it arrives."""
-        world, record = self.world, transfer.record()
+        world = self.world
+        record = transfer.record()
         chunk_bytes = self._chunk_bytes(transfer)
         if record and record.synchronizer == donor:
             served = self.copies.get(record.payload_digest, 0.0)
@@ -331,7 +347,8 @@ class ActionHandlers:
         return num_bytes // num_chunks(num_bytes)
 
     def _num_bytes(self, transfer: Transfer) -> int:
-        swarm, record = self.world.swarm, transfer.record()
+        swarm = self.world.swarm
+        record = transfer.record()
         if record is None:
             return swarm.state_bytes
         return record.payload_bytes if swarm.adaptive else swarm.payload_bytes
@@ -347,7 +364,9 @@ class ActionHandlers:
         if self._is_file_server(donor):
             return is_genesis
         other = self.reaches(machine, donor)
-        return (is_genesis and other.is_observer) or _has_item(other, transfer) if other else None
+        if not other:
+            return None
+        return (is_genesis and other.is_observer) or _has_item(other, transfer)
 
     def _is_file_server(self, peer: PeerId) -> bool:
         """Returns whether `peer` is a bootstrap peer without a node, which always
@@ -392,7 +411,8 @@ class ActionHandlers:
             return
         if record:
             self._put(machine, record, state)
-        fragment, has_more = transfer.catch_up.fragment, transfer.next_item()
+        fragment = transfer.catch_up.fragment
+        has_more = transfer.next_item()
         if not has_more:
             machine.catching_up[fragment] -= 1
         event = events.StateReached(fragment, state.version, state.digest, record)
@@ -409,13 +429,16 @@ class ActionHandlers:
         return before.follow(record)
 
     def _load(self, machine: Machine, catch_up: actions.CatchUp) -> State:
-        p, snapshot = catch_up.fragment, catch_up.snapshot
+        p = catch_up.fragment
+        snapshot = catch_up.snapshot
         assert snapshot
         state = State(snapshot.version, snapshot.state_digest)
-        machine.replica[p], machine.newest[p] = state, None
+        machine.replica[p] = state
+        machine.newest[p] = None
         machine.rotten.discard(p)
         log = machine.disk.fragments[p]
-        vouching, following = catch_up.vouching, catch_up.records
+        vouching = catch_up.vouching
+        following = catch_up.records
         if not self.world.write(machine, lambda: log.put_snapshot(state, vouching, following)):
             log.miss(vouching)
         return state

@@ -26,7 +26,8 @@ class Training:
 
     def kill(self, machine: Machine) -> None:
         """Kills the learner process, which its daemon then restarts."""
-        learner, world = machine.learner, self.world
+        learner = machine.learner
+        world = self.world
         if not (machine.node and learner.alive):
             return
         learner.stop()
@@ -43,13 +44,15 @@ class Training:
         """Resumes the learner after a stall."""
         learner = machine.learner
         if learner.resume and not learner.stalled:
-            resume, learner.resume = learner.resume, None
+            resume = learner.resume
+            learner.resume = None
             learner.next_boundary = self.world.now
             resume()
 
     def install(self, machine: Machine, fragment: int, version: int, keep: float = 0.0) -> None:
         """Queues the replica's state for the learner to install at its next step boundary."""
-        state, learner = machine.replica[fragment], machine.learner
+        state = machine.replica[fragment]
+        learner = machine.learner
         assert state and state.version == version
         offered = learner.offered.pop(fragment, (0, 0))
         if not keep or fragment not in learner.waiting:
@@ -61,7 +64,8 @@ class Training:
 
     def prepare(self, machine: Machine, action: PrepareContribution) -> None:
         """Requests a contribution, either at once or at the next step boundary."""
-        learner, p = machine.learner, action.round.fragment
+        learner = machine.learner
+        p = action.round.fragment
         learner.density = action.density
         if not action.at_once:
             self.ask(machine, action.round, action.hold)
@@ -89,7 +93,8 @@ class Training:
     def limit(self, machine: Machine, tokens: int | None) -> None:
         """Sets the number of tokens after which the learner rests. None removes the limit."""
         learner = machine.learner
-        was_resting, learner.tokens_max = learner.rests, tokens
+        was_resting = learner.rests
+        learner.tokens_max = tokens
         if was_resting and not learner.rests:
             self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
 
@@ -107,7 +112,9 @@ class Training:
 
     def _soon(self, machine: Machine, delay_s: float, callback: Callable[[], None]) -> None:
         """Schedules work of the learner process, which runs even while its daemon is stalled."""
-        world, learner, life = self.world, machine.learner, machine.learner.life
+        world = self.world
+        learner = machine.learner
+        life = machine.learner.life
 
         def fire() -> None:
             if learner.life != life or not learner.alive:
@@ -121,10 +128,12 @@ class Training:
 
     def _boundary(self, machine: Machine) -> None:
         """Handles a step boundary: reports the steps, installs new states, then takes snapshots."""
-        world, learner = self.world, machine.learner
+        world = self.world
+        learner = machine.learner
         if learner.stepping:
             num = learner.num_ahead * learner.update_steps
-            tokens, step_s = num * learner.tokens_per_step, learner.step_s * learner.slowdown
+            tokens = num * learner.tokens_per_step
+            step_s = learner.step_s * learner.slowdown
             learner.step(num)
             blocks = learner.read(tokens)
             world.handle(machine, events.StepsDone(num, tokens, step_s, blocks=blocks))
@@ -137,7 +146,8 @@ class Training:
             self._snapshot(machine, p)
         for p in sorted(p for p in learner.ending if learner.steps[p]):
             world.mixings.reached(machine, learner.ending.pop(p))
-        visits, learner.visits = learner.visits, []
+        visits = learner.visits
+        learner.visits = []
         for visit in visits:
             world.mixings.visited(machine, visit)
         self._begin_steps(machine)
@@ -148,8 +158,10 @@ class Training:
             self._begin_steps(machine)
 
     def _begin_steps(self, machine: Machine) -> None:
-        world, learner = self.world, machine.learner
-        learner.stepping = learner.alive and learner.complete and not (learner.cut or learner.rests)
+        world = self.world
+        learner = machine.learner
+        may_step = learner.alive and learner.complete
+        learner.stepping = may_step and not (learner.cut or learner.rests)
         if learner.stepping:
             learner.update_steps = learner.steering.batch_factor
             update_s = learner.update_steps * learner.step_s
@@ -161,7 +173,8 @@ class Training:
 
     def _await_boundary(self, machine: Machine) -> None:
         learner = machine.learner
-        stretch = learner.stretch = learner.stretch + 1
+        learner.stretch += 1
+        stretch = learner.stretch
 
         def reached() -> None:
             if learner.stretch == stretch:
@@ -171,8 +184,10 @@ class Training:
 
     def _snapshot(self, machine: Machine, fragment: int) -> None:
         """Takes the requested snapshot, unless the learner has no step on the round's base yet."""
-        learner, world = machine.learner, self.world
-        round_id, held = learner.asked[fragment], learner.held[fragment]
+        learner = machine.learner
+        world = self.world
+        round_id = learner.asked[fragment]
+        held = learner.held[fragment]
         if not held or held.version < round_id.version - 1 or learner.steps[fragment] < 1:
             return
         del learner.asked[fragment]
@@ -183,7 +198,8 @@ class Training:
         if fragment in learner.held_for:
             learner.held_for.discard(fragment)
             learner.cut.add(fragment)
-        counters, life = (learner.steps[fragment], learner.tokens[fragment]), learner.life
+        counters = (learner.steps[fragment], learner.tokens[fragment])
+        life = learner.life
 
         def encoded() -> None:
             newest = learner.waiting.get(fragment, learner.held[fragment])

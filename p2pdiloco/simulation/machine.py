@@ -197,18 +197,34 @@ class LearnerModel:
     """The blocks of data that the learner has read most recently."""
 
     def start(self) -> None:
-        self.tokens_trained, self.tokens_max, self.dealt, self.begun = 0, None, [], []
-        self.alive, self.stepping, self.life = True, False, self.life + 1
+        self.tokens_trained = 0
+        self.tokens_max = None
+        self.dealt = []
+        self.begun = []
+        self.alive = True
+        self.stepping = False
+        self.life += 1
         self.held = [None] * self.num_fragments
         self.steps = [0] * self.num_fragments
-        self.tokens, self.offered, self.keeps = [0] * self.num_fragments, {}, {}
-        self.waiting, self.asked, self.ending = {}, {}, {}
-        self.visits, self.held_for, self.cut = [], set(), set()
-        self.is_paused, self.amendment, self.steering = False, Amendment(), actions.SteerLearner()
+        self.tokens = [0] * self.num_fragments
+        self.offered = {}
+        self.keeps = {}
+        self.waiting = {}
+        self.asked = {}
+        self.ending = {}
+        self.visits = []
+        self.held_for = set()
+        self.cut = set()
+        self.is_paused = False
+        self.amendment = Amendment()
+        self.steering = actions.SteerLearner()
 
     def stop(self) -> None:
-        self.alive, self.stepping, self.resume = False, False, None
-        self.stalled, self.is_hung = self.stalled - self.is_hung, False
+        self.alive = False
+        self.stepping = False
+        self.resume = None
+        self.stalled -= self.is_hung
+        self.is_hung = False
 
     def step(self, num: int) -> None:
         self.steps = [steps + num for steps in self.steps]
@@ -219,7 +235,8 @@ class LearnerModel:
     def read(self, tokens: int) -> tuple[Span, ...]:
         """Takes the assigned blocks that hold this many tokens."""
         num = tokens // BLOCK_TOKENS
-        spans, self.dealt = sliced(self.dealt, 0, num), sliced(self.dealt, num, size_of(self.dealt))
+        spans = sliced(self.dealt, 0, num)
+        self.dealt = sliced(self.dealt, num, size_of(self.dealt))
         self.begun = joined([*self.begun, *spans])[-BEGUN_KEPT:]
         return tuple(spans)
 
@@ -234,7 +251,8 @@ class LearnerModel:
     def receive(self, fragment: int) -> int:
         """Installs a waiting state, and returns the tokens that were counted on the old version."""
         self.cut.discard(fragment)
-        steps, tokens = self.steps[fragment], self.tokens[fragment]
+        steps = self.steps[fragment]
+        tokens = self.tokens[fragment]
         share, offered_steps, offered_tokens = self.keeps.pop(fragment, (0.0, 0, 0))
         share = 1.0 if share and self.counts_all else share
         kept = kept_counters(share, steps - offered_steps, tokens - offered_tokens)
@@ -326,9 +344,15 @@ class Machine:
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""
-        self.shelf, self.pulled, self.merged, self.catching_up = {}, {}, {}, {}
+        self.shelf = {}
+        self.pulled = {}
+        self.merged = {}
+        self.catching_up = {}
         self.backlog.clear()
-        self.offers, self.received, self.aggregated, self.inputs = {}, {}, {}, {}
+        self.offers = {}
+        self.received = {}
+        self.aggregated = {}
+        self.inputs = {}
         self.rotten.clear()
         self.stalled = self.learner.stalled = self.messages_waiting = 0
 
@@ -354,7 +378,8 @@ class Machine:
 
     def offered(self, fragment: int) -> tuple[SnapshotInfo, ...]:
         """Returns the snapshots on disk, and the current state if the log does not lead to it."""
-        log, held = self.disk.fragments[fragment], self.replica[fragment]
+        log = self.disk.fragments[fragment]
+        held = self.replica[fragment]
         since = log.snapshots[-1].state.version if log.snapshots else -1
         if not held or self.disk.waiting or fragment in self.rotten:
             return log.offered()

@@ -63,7 +63,8 @@ class Mixings:
 
     def end(self, machine: Machine, action: actions.CutRound | actions.FinishRound) -> None:
         """Ends a round at the learner's next step boundary, or at once if it is blocked."""
-        learner, p = machine.learner, action.fragment
+        learner = machine.learner
+        p = action.fragment
         if isinstance(action, actions.FinishRound) and p in learner.cut:
             self._finish_cut(machine, action)
         elif learner.alive:
@@ -77,7 +78,8 @@ class Mixings:
 
     def reached(self, machine: Machine, action: actions.CutRound | actions.FinishRound) -> None:
         """Cuts or finishes the round now that the learner is at a step boundary."""
-        world, p = self.world, action.fragment
+        world = self.world
+        p = action.fragment
         outer = world.rng.gauss(0, 1)
         if isinstance(action, actions.CutRound):
             machine.learner.cut.add(p)
@@ -92,7 +94,8 @@ class Mixings:
         world.compute(machine, MIX_S, lambda: self._store(machine, action, state))
 
     def _finish_cut(self, machine: Machine, action: actions.FinishRound) -> None:
-        p, learner = action.fragment, machine.learner
+        p = action.fragment
+        learner = machine.learner
         outer = machine.offers[p, "outer"].value
         state = self._outer_step(machine, action, outer)
         life = learner.life
@@ -110,7 +113,8 @@ class Mixings:
 
     def _outer_step(self, machine: Machine, action: actions.FinishRound, outer: float) -> State:
         """Returns the state after a plain outer step with learning rate 1."""
-        p, before = action.fragment, machine.replica[action.fragment]
+        p = action.fragment
+        before = machine.replica[action.fragment]
         assert before and before.version == action.round, (machine.name, action, before)
         start = MixId(p, action.round, "start")
         value = self.value(before) + self._mixed(machine, start, action.starts)
@@ -129,7 +133,8 @@ class Mixings:
         return sum(w * (machine.received[mix, p] - mine) for p, w in row.partners.items())
 
     def _store(self, machine: Machine, action: actions.FinishRound, state: State) -> None:
-        p, world = action.fragment, self.world
+        p = action.fragment
+        world = self.world
         machine.replica[p] = state
         log = machine.disk.fragments[p]
 
@@ -152,8 +157,10 @@ class Mixings:
 
     def visited(self, machine: Machine, action: actions.TakeValues | actions.BlendValues) -> None:
         """Executes a queued action. Only partners and timing are modelled, not the values."""
-        world, p = self.world, action.fragment
-        held, mix = machine.learner.held[p], MixId(p, action.round, "local")
+        world = self.world
+        p = action.fragment
+        held = machine.learner.held[p]
+        mix = MixId(p, action.round, "local")
         if isinstance(action, actions.TakeValues):
             if not held or held.version != action.version:
                 world.handle(machine, _lost(action))
@@ -173,7 +180,8 @@ class Mixings:
 
     def spread(self, fragment: int) -> float:
         """Returns the mean squared distance of the running members' states from their mean."""
-        values = [self.value(s) for m in self.world.learners if (s := m.replica[fragment])]
+        states = [machine.replica[fragment] for machine in self.world.learners]
+        values = [self.value(state) for state in states if state]
         mean = sum(values) / len(values)
         return sum((value - mean) ** 2 for value in values) / len(values)
 

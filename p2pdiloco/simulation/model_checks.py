@@ -16,7 +16,8 @@ from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import Runtime
 
-KEEP_S, SCORE_S = 0.2, 2.0
+KEEP_S = 0.2
+SCORE_S = 2.0
 NOISE = 0.02
 """The loss of a sound model varies by this share from one merge to the next."""
 HALF_LEARNT_TOKENS = 50_000
@@ -37,20 +38,23 @@ class ModelChecks:
         """How many of each machine's next evaluations fail."""
 
     def carry_out(self, machine: Machine, action: actions.CheckAction) -> None:
-        world, disk = self.world, machine.disk
+        world = self.world
+        disk = machine.disk
         if isinstance(action, actions.DropFallback):
             disk.fallback = None
         elif isinstance(action, actions.ScoreModel):
             if not machine.is_observer:
                 learner = machine.learner
                 self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
-            world.compute(machine, SCORE_S, partial(self._report, machine, self._score(machine)))
+            evaluation = self._score(machine)
+            world.compute(machine, SCORE_S, partial(self._report, machine, evaluation))
         else:
             assert machine.node
             self.num_trials += bool(machine.node.state.trial.fragments)
             disk.fallback = None if disk.full else [copy.copy(log) for log in disk.fragments]
             for log in disk.fallback or ():
-                log.merges, log.records = dict(log.merges), dict(log.records)
+                log.merges = dict(log.merges)
+                log.records = dict(log.records)
             kept = events.FallbackKept("the disk is full" if disk.full else "")
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
 
@@ -81,6 +85,5 @@ class ModelChecks:
             return events.ModelScored(RUINED_LOSS, digests)
         tokens = min(head.tokens_total for head in heads)
         noise = random.Random(digests[0]).uniform(-NOISE, NOISE)
-        return events.ModelScored(
-            (1 + 4 / (1 + tokens / HALF_LEARNT_TOKENS)) * (1 + noise), digests
-        )
+        loss = 1 + 4 / (1 + tokens / HALF_LEARNT_TOKENS)
+        return events.ModelScored(loss * (1 + noise), digests)

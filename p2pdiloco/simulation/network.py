@@ -124,7 +124,8 @@ class Network:
     def arrivals(self, sender: PeerId, receiver: PeerId) -> list[float]:
         """Returns the seconds until each copy of a message arrives. A lost message has
         no copies."""
-        rng, quality = self.rng, self.quality
+        rng = self.rng
+        quality = self.quality
         if not self.carries(sender, receiver) or rng.random() < quality.loss:
             return []
         copies = 2 if rng.random() < quality.duplicate else 1
@@ -145,15 +146,18 @@ class Network:
         if sender == receiver:
             return now
         self.served_bytes[sender] += num_bytes
-        source, sink = self._queues[sender], self._queues[receiver]
-        source.up_free = sent = self.sent_at(sender, num_bytes, now)
+        source = self._queues[sender]
+        sink = self._queues[receiver]
+        sent = self.sent_at(sender, num_bytes, now)
+        source.up_free = sent
         if self._relayed(sender, receiver):
             relay = self._relay
             relay.up_free = _finish_time(relay.up_free, now, num_bytes, relay.link.up_mbit_s)
             sent = max(sent, relay.up_free)
         down_mbit_s = self.downlink_caps.get(receiver, sink.link.down_mbit_s)
         taken = _finish_time(sink.down_free, now, num_bytes, down_mbit_s)
-        sink.down_free = arrived = max(sent, taken)
+        arrived = max(sent, taken)
+        sink.down_free = arrived
         return arrived + self.round_trip_s(sender, receiver)
 
     def sent_at(self, sender: PeerId, num_bytes: int, now: float) -> float:

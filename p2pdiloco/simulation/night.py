@@ -39,12 +39,14 @@ Schedule = Iterator[tuple[float, faults.Fault]]
 def run_night_trial(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
-    steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choices((2, 3, 4), (6, 3, 1))[0])]
+    num_members = rng.choices((2, 3, 4), (6, 3, 1))[0]
+    steps_s = [rng.uniform(*STEP_S) for _ in range(num_members)]
     steps_s[rng.randrange(len(steps_s))] *= rng.choice((1, 1, 1 / 4, 20, 40))
-    world = new_night(seed, steps_s, run_s := rng.uniform(*RUN_S), trace)
+    run_s = rng.uniform(*RUN_S)
+    world = new_night(seed, steps_s, run_s, trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} night"
-    own, *friends, first_peer = world.machines
-    hosts = [(own, first_peer), *((name,) for name in friends)]
+    own, *friends, bootstrap_peer = world.machines
+    hosts = [(own, bootstrap_peer), *((name,) for name in friends)]
     schedule = [each for host in hosts for each in _outages(rng, host, run_s)]
     schedule += [each for name, *_ in hosts for each in _speed_changes(rng, name, run_s)]
     world.start_all()
@@ -74,7 +76,8 @@ def new_night(
     end_tokens = int(sum(run_s / step_s for step_s in steps_s) * step_tokens)
     world = World(seed, replace(swarm, end_tokens=end_tokens), trace)
     for machine, step_s in zip(world.machines.values(), steps_s, strict=False):
-        machine.learner.step_s, machine.learner.tokens_per_step = step_s, step_tokens
+        machine.learner.step_s = step_s
+        machine.learner.tokens_per_step = step_tokens
     next(iter(world.machines.values())).is_owners = True
     _watch(world, has_slow_links)
     return world
@@ -96,10 +99,10 @@ def await_end(world: World, limit: float, friends_serve: bool = True) -> None:
     if friends_serve:
         _serve(world)
     run_until(world, limit, partial(_has_ended, world))
-    first_peer = world.machines[GENESIS_DONOR]
+    bootstrap_peer = world.machines[GENESIS_DONOR]
     friends = (m for m in world.machines.values() if not (m.is_owners or m.is_observer))
     models = [m.replica if m.node else world.final_models[m.name] for m in friends]
-    if first_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
+    if bootstrap_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
         raise world.checkers.broken(GENESIS_DONOR, "no friend has its model, and it is not told")
     world.endings.check_claims()
 
@@ -110,7 +113,8 @@ def check_overshoot(world: World, machine: Machine) -> None:
     by_state = {record.state_digest: record for record in world.records.values()}
     heads = (by_state.get(state.digest) if state else None for state in machine.replica)
     tokens = min(sum(r.tokens + r.discounted for r in world.checkers.chain_of(h)) for h in heads)
-    share, what = tokens / world.swarm.end_tokens, "times the run's tokens are in its model"
+    share = tokens / world.swarm.end_tokens
+    what = "times the run's tokens are in its model"
     world.checkers.hold(machine.name, promises.at_most(what, share, OVERSHOOT_MAX))
 
 

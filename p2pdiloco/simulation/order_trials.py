@@ -47,7 +47,8 @@ STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
     ),
 }
 ORDER_AT_S = 25.0
-OUTAGES_FROM_S, OUTAGES_UNTIL_S = 15.0, 40.0
+OUTAGES_FROM_S = 15.0
+OUTAGES_UNTIL_S = 40.0
 """All outages together are shorter than the time for which the end waits for a silent member."""
 OUT_S = 60.0
 """The time allowed from the last outage until every member shuts out a revoked member."""
@@ -197,7 +198,8 @@ def _is_in_force(world: World, amendment: Amendment) -> None:
 def run_ending_trial(seed: int, strategy: str = "adaptive", has_outages: bool = True) -> Outcome:
     """Ends a run by its tokens or by an order, during outages and while a member joins."""
     rng = random.Random(seed)
-    num_machines, by_tokens = rng.randint(3, 6), seed % 2
+    num_machines = rng.randint(3, 6)
+    by_tokens = seed % 2
     end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
     world = new_world(seed, strategy, num_machines, end_tokens=end_tokens)
     calm_from = start_with_outages(world, rng, has_outages)
@@ -220,13 +222,15 @@ def _has_reached_end(world: World) -> None:
 
 def has_ended(world: World) -> None:
     """Checks that all members have left finished, and with the same model as the observer."""
-    checkers, models = world.checkers, dict(world.final_models)
+    checkers = world.checkers
+    models = dict(world.final_models)
     for machine in world.up:
         models.pop(machine.name, None)
         if machine.is_observer and world.node(machine.name).condition is Condition.FINISHED:
             models[machine.name] = machine.replica
     members = (m for m in world.machines.values() if not world.owner.log.revocation_of(m.name))
-    if late := [machine.name for machine in members if machine.name not in models]:
+    late = [machine.name for machine in members if machine.name not in models]
+    if late:
         raise checkers.broken("swarm", f"{late} are not finished")
     if len({tuple(model) for model in models.values()}) > 1:
         versions = {name: [s and s.version for s in model] for name, model in models.items()}
@@ -236,5 +240,6 @@ def has_ended(world: World) -> None:
 def start_with_outages(world: World, rng: random.Random, has_outages: bool = True) -> float:
     """Starts all machines, and returns when the last outage will be over."""
     world.start_all()
-    names, num = list(world.machines), rng.randint(2, 5) if has_outages else 0
+    names = list(world.machines)
+    num = rng.randint(2, 5) if has_outages else 0
     return inflict(world, draw_schedule(rng, names, OUTAGES_FROM_S, OUTAGES_UNTIL_S, num, OUTAGES))

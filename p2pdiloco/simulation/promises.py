@@ -112,7 +112,8 @@ def ledger_adds_up(sight: Sight) -> str | None:
 
 def no_token_vanishes(before: Sight, after: Sight) -> str | None:
     """Checks that the count of processed tokens never falls, except at a restart."""
-    earlier, later = before.tokens.processed, after.tokens.processed
+    earlier = before.tokens.processed
+    later = after.tokens.processed
     if before.life == after.life and later < earlier:
         return f"{earlier} tokens had been processed, now {later}"
     return None

@@ -129,8 +129,10 @@ class Swarm:
         """Returns the size of one fragment's payload."""
         if self.adaptive and density == DENSE:
             return self.adaptive.num_values // self.num_fragments
-        if self.adaptive and (density := density or self.adaptive.density):
-            return int(self.adaptive.num_bytes(density) / self.num_fragments)
+        if self.adaptive:
+            density = density or self.adaptive.density
+            if density:
+                return int(self.adaptive.num_bytes(density) / self.num_fragments)
         return self.payload_bytes
 
     @property
@@ -214,7 +216,9 @@ class Runtime(ABC):
         """Lets a blocked learner continue if it has all its fragments again."""
 
     def _new_machine(self, name: PeerId) -> Machine:
-        rng, swarm, num = self.rng, self.swarm, self.swarm.num_fragments
+        rng = self.rng
+        swarm = self.swarm
+        num = self.swarm.num_fragments
         steps_max = swarm.inner_steps if swarm.rolls_out else None
         self.network.attach(name, swarm.links.draw(rng))
         step_s = swarm.step_s * (1 + swarm.step_spread * rng.uniform(-1, 1))
@@ -292,7 +296,8 @@ class Runtime(ABC):
         self, machine: Machine, peer: PeerId, done: Callable[[], None], num_bytes: int = 0
     ) -> None:
         """Calls `done` when one payload has arrived from the peer, or the request has timed out."""
-        delay_s, num_bytes = STALL_S, num_bytes or self.swarm.payload_bytes
+        delay_s = STALL_S
+        num_bytes = num_bytes or self.swarm.payload_bytes
         if self.reaches(machine, peer):
             delay_s = self.network.carry(peer, machine.name, num_bytes, self.now) - self.now
         self.soon(machine, delay_s, done)

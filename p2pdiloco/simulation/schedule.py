@@ -23,7 +23,8 @@ def _partition(rng: random.Random, names: Sequence[PeerId], duration_s: float) -
 
 
 def _one_way(rng: random.Random, names: Sequence[PeerId], duration_s: float) -> Sequence[Fault]:
-    one, everybody = (names[0],), tuple(names)
+    one = (names[0],)
+    everybody = tuple(names)
     halves = everybody[: len(names) // 2], everybody[len(names) // 2 :]
     senders, receivers = rng.choice(((everybody, one), (one, everybody), halves))
     return [faults.OneWay(senders, receivers, duration_s)]

@@ -24,7 +24,8 @@ INTERRUPTED_AFTER_S = (2.0, 30.0)
 def run_split_end_trial(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
-    steps_s = [rng.uniform(*STEP_S) for _ in range(rng.choices((2, 3, 4), (4, 4, 1))[0])]
+    num_members = rng.choices((2, 3, 4), (4, 4, 1))[0]
+    steps_s = [rng.uniform(*STEP_S) for _ in range(num_members)]
     run_s = rng.uniform(*RUN_S)
     world = new_night(seed, steps_s, run_s, trace, has_slow_links=True)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} split-end"

@@ -115,7 +115,8 @@ def suffer(world: World, rng: random.Random) -> None:
 
 def finish(world: World, resume_s: float = RESUME_S) -> None:
     """Runs on without faults and checks that the swarm recovers and settles."""
-    checkers, calm_from = world.checkers, world.now
+    checkers = world.checkers
+    calm_from = world.now
     resumed_by = calm_from + resume_s
     run_until(world, resumed_by, lambda: checkers.resumed_since(calm_from))
     if world.swarm.adaptive:  # the slow member may be in a step that a fault has lengthened
@@ -171,10 +172,13 @@ def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
 
 def finish_gossip(world: World) -> None:
     """Runs on without faults and checks that the swarm recovers and settles."""
-    checkers, calm_from, plan = world.checkers, world.now, world.swarm.gossip
+    checkers = world.checkers
+    calm_from = world.now
+    plan = world.swarm.gossip
     assert plan
     run_until(world, calm_from + MIXED_S, lambda: checkers.mixed_since(calm_from))
-    before, resumed = checkers.sights(), world.now
+    before = checkers.sights()
+    resumed = world.now
     world.run(until=world.now + WATCHED_S)
     if plan.mix2 is None:
         checkers.kept_pace(before)

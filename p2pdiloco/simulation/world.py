@@ -63,7 +63,8 @@ class World(DataPlane):
         disk = machine.disk
         machine.life += 1
         disk.incarnation += 1
-        disk.fragments, disk.fallback = disk.fallback or disk.fragments, None
+        disk.fragments = disk.fallback or disk.fragments
+        disk.fallback = None
         for p, log in enumerate(disk.fragments):
             if machine.is_observer and not log.snapshots:
                 log.put_snapshot(State(0, genesis_digest(p)), ())
@@ -245,7 +246,8 @@ class World(DataPlane):
     def check_merge(
         self, machine: Machine, round_id: RoundId, parts: Sequence[Contributor]
     ) -> None:
-        state, pulled = machine.replica[round_id.fragment], machine.pulled[round_id]
+        state = machine.replica[round_id.fragment]
+        pulled = machine.pulled[round_id]
         assert state
         self.checkers.merging(machine, state, [pulled[part.peer] for part in parts], parts)
 
@@ -349,7 +351,8 @@ class World(DataPlane):
 
     def send(self, machine: Machine, peer: PeerId, message: Message) -> None:
         """Sends a message, which the network may lose, delay or duplicate."""
-        receiver, rewrite = self.machines.get(peer), machine.conduct.rewrite
+        receiver = self.machines.get(peer)
+        rewrite = machine.conduct.rewrite
         if receiver and machine.admits(receiver):
             message = rewrite(message) if rewrite else message
             event = events.MessageArrived(machine.name, message, machine.credential)
