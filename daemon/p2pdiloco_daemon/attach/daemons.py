@@ -39,7 +39,8 @@ class OwnDaemon:
         self._stays = threading.Event()
         self._warnings: deque[str] = deque()
         self._kinds_warned: set[str] = set()
-        command, log = cli_command(*arguments), partial(logger.debug, "%s")
+        command = cli_command(*arguments)
+        log = partial(logger.debug, "%s")
         try:
             self._command = SupervisedCommand(command, log, self._on_event, has_own_session=True)
         except OSError as error:
@@ -53,13 +54,15 @@ class OwnDaemon:
 
     def why_ended(self) -> str | None:
         """Returns why the daemon has ended, or None while it is running."""
-        if (code := self._process.poll()) is None:
+        code = self._process.poll()
+        if code is None:
             return None
         self.release()
         if code <= 0:
             return f"it was killed by signal {-code}" if code else "it was stopped"
         self._command.drain(_DRAIN_S)
-        error, last_line = self._command.error, self._command.last_line
+        error = self._command.error
+        last_line = self._command.last_line
         if error is None and code != _USAGE_ERROR:
             return f"it ended with status {code}: {last_line}"
         reason = error or last_line  # argparse exits before there are events

@@ -82,14 +82,15 @@ class Membership:
         self.leader: Leader | None = None
         self._request = request
         self._group = group
-        self._first_peer: FirstPeer | None = None
+        self._bootstrap_peer: FirstPeer | None = None
         self._attachment: Attachment | None = None
         self._tell_at = time.monotonic() + TELL_S
         self._deadline = time.monotonic() + request.timeout_s
 
     def join(self, model: nn.Module) -> None:
         """Returns when the model has the run's weights. Raises UserError on every rank."""
-        group, start = self._group, self._request.start
+        group = self._group
+        start = self._request.start
         before = fingerprints(ModuleState(model).values())
         is_new = bool(start and not group.lead(start.exists))
         if start and is_new:
@@ -144,7 +145,8 @@ class Membership:
     @property
     def daemons(self) -> list[OwnDaemon]:
         """The daemons that this script has started."""
-        return [part.daemon for part in (self.link, self._first_peer) if part and part.daemon]
+        parts = (self.link, self._bootstrap_peer)
+        return [part.daemon for part in parts if part and part.daemon]
 
     @property
     def is_sharded(self) -> bool:
@@ -173,8 +175,10 @@ class Membership:
             if self.link and self.link.daemon:
                 self.link.daemon.ask_to_leave()
                 self.link.daemon.wait()
-            if self._first_peer and (words := self._first_peer.leave(self._own_node())):
-                self._request.say(words)
+            if self._bootstrap_peer:
+                note = self._bootstrap_peer.leave(self._own_node())
+                if note:
+                    self._request.say(note)
         finally:
             self.release()
 
@@ -182,16 +186,20 @@ class Membership:
         """Returns the spec, the layout and the fixed tensors, for all ranks."""
         request = self._request
         if request.start:
-            self._first_peer = FirstPeer(request.start, request.bootstrap_options)
-            self.invite = self._wait(self._first_peer.invite, lambda: "starting the bootstrap peer")
+            self._bootstrap_peer = FirstPeer(request.start, request.bootstrap_options)
+            self.invite = self._wait(
+                self._bootstrap_peer.invite, lambda: "starting the bootstrap peer"
+            )
             request.say(f"the invite to the run in {request.start}:\n\n{self.invite}\n")
-        self.link = link = NodeLink(self.invite, request.directory, request.join_options)
+        link = NodeLink(self.invite, request.directory, request.join_options)
+        self.link = link
         self._attachment = self._wait(link.poll, lambda: link.reason)
         signed = open_directory(link.directory, None).spec()
         assert signed, "a node that holds the model has its spec"
         if self.invite and signed.run_id != read_invite(self.invite).run_id:
             raise UserError(f"the node in {link.directory} is in another run than the invite's")
-        spec, run_files = signed.spec, RunFiles.in_directory(link.directory)
+        spec = signed.spec
+        run_files = RunFiles.in_directory(link.directory)
         has_fixed = listed(spec, f"model/{FIXED_FILE}")
         fixed = (run_files.model / FIXED_FILE).read_bytes() if has_fixed else b""
         return signed.spec_bytes, layout_of(spec, run_files).model_dump_json().encode(), fixed
@@ -210,13 +218,15 @@ class Membership:
         being awaited."""
         told = None
         while not (value := result()):
-            if (now := time.monotonic()) > self._deadline:
+            now = time.monotonic()
+            if now > self._deadline:
                 raise UserError(
                     f"the run's weights have not arrived within timeout_s = "
                     f"{self._request.timeout_s:g} s: {reason()}"
                 )
             if now > self._tell_at and reason() != told:
-                self._tell_at, told = now + TELL_S, reason()
+                self._tell_at = now + TELL_S
+                told = reason()
                 self._request.say(f"waiting for the run's weights: {told}")
             time.sleep(POLL_S)
         return value

@@ -18,8 +18,10 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 EXPECTED_INSTALL_SHARE = 0.01
 """The share of its step time for which a slow script waits for an announced install."""
 
-ANSWER_S, POLL_S = 5.0, 0.1
-"""A leaving script gives its node this long to say how long to wait, and checks so often."""
+ANSWER_S = 5.0
+"""A leaving script gives its node this long to say how long to wait for the last merge."""
+POLL_S = 0.1
+"""The interval at which a leaving script checks whether its wait is over."""
 
 FIRST_STEP_S = 0.1
 """The time assumed for a first step after a pause, as in a later cell of a notebook."""
@@ -100,7 +102,8 @@ class Leader:
         ended = time.perf_counter()
         steps_s = self._without_pause(ended - self._step_started, num_steps)
         self._num_steps += num_steps
-        if (session := self._session) and session.counts_steps:
+        session = self._session
+        if session and session.counts_steps:
             session.local.count_step(tokens, num_steps)
             done = self._num_steps, num_steps, tokens, steps_s, self._stall_s, loss
             session.control.post(messages.StepsDone(*done, learning_rate=learning_rate))
@@ -127,7 +130,8 @@ class Leader:
         """
         total = self._num_steps + num_uncounted
         pending = self._session.num_pending if self._session else 0
-        if num := min(total, pending + self._num_unmerged + num_uncounted):
+        num = min(total, pending + self._num_unmerged + num_uncounted)
+        if num:
             self._say(
                 f"the script leaves before the last {num} of its {total} steps were merged, so the "
                 "run lacks some of what it has learnt"
@@ -135,7 +139,8 @@ class Leader:
 
     def hang_up(self, *, flush: bool) -> None:
         """Ends the session. With `flush`, it first sends the messages that are still queued."""
-        if session := self._session:
+        session = self._session
+        if session:
             self._session = None
             if flush:
                 with suppress(EOFError):
@@ -148,7 +153,8 @@ class Leader:
 
         A sudden slowdown counts only if the next steps are slow too.
         """
-        usual_s, self._last_step_s = self._last_step_s * num_steps, steps_s / num_steps
+        usual_s = self._last_step_s * num_steps
+        self._last_step_s = steps_s / num_steps
         return usual_s if steps_s > max(STILL_MIN_S, STILL_STEPS * usual_s) else steps_s
 
     def _serve(self, expected_s: float) -> None:
@@ -178,11 +184,13 @@ class Leader:
             lost = f", and the run's weights have replaced the last {self._num_unmerged} steps"
             lost = "" if self.is_held else lost
             self._say(f"attached again{lost}; status page at {self.page_url}")
-            self._problem, self._num_unmerged = None, 0
+            self._problem = None
+            self._num_unmerged = 0
 
     def _reattach(self) -> None:
         try:
-            if attachment := self._link.poll():
+            attachment = self._link.poll()
+            if attachment:
                 self.adopt(attachment)
         except P2PDilocoError as error:
             self._tell(str(error))
@@ -253,7 +261,8 @@ class _Session:
             self._say(command.text)
         elif isinstance(command, messages.Linger):
             self.linger = command
-            if seconds := command.timeout_s:
+            seconds = command.timeout_s
+            if seconds:
                 self._say(
                     f"waiting up to {seconds:.0f} s for the last steps to be merged (Ctrl-C skips)"
                 )

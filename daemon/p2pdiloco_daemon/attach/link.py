@@ -64,7 +64,8 @@ class NodeLink:
             self.directory, self._lock = _free_directory(read_invite(invite).run_id)
             remember_last_node(self.directory)
         else:
-            self.directory, self._lock = directory, _locked_or_refused(directory)
+            self.directory = directory
+            self._lock = _locked_or_refused(directory)
         self._arguments = [*filter(None, [invite]), "--dir", str(self.directory), "--attach"]
         self._options = options
         self.daemon: OwnDaemon | None = None
@@ -80,7 +81,8 @@ class NodeLink:
 
         Raises UserError if the node has ended or refuses the script. A later call tries again.
         """
-        if (now := time.monotonic()) < self._try_at:
+        now = time.monotonic()
+        if now < self._try_at:
             return None
         self._try_at = now + RETRY_S
         if self._connection or self._connect():
@@ -97,12 +99,14 @@ class NodeLink:
         self._lock.close()
 
     def _connect(self) -> bool:
-        path, connection = socket_path(self.directory), socket.socket(socket.AF_UNIX)
+        path = socket_path(self.directory)
+        connection = socket.socket(socket.AF_UNIX)
         connection.setblocking(False)
         with suppress(OSError):
             if path.stat().st_uid == os.getuid():
                 connection.connect(str(path))
-                self._connection, self._reader = connection, MessageReader(get_args(Greeting))
+                self._connection = connection
+                self._reader = MessageReader(get_args(Greeting))
                 self._foreign_since = None
                 return True
         connection.close()
@@ -115,7 +119,8 @@ class NodeLink:
         except BlockingIOError:
             return None
         except OSError:
-            data, fds = b"", []
+            data = b""
+            fds = []
         for greeting in self._reader.feed(data):
             match greeting:
                 case Waiting():
@@ -131,7 +136,8 @@ class NodeLink:
 
     def _attachment(self, welcome: Welcome, memory_fd: int) -> Attachment:
         assert self._connection
-        if welcome.version != (ours := version("p2pdiloco")):
+        ours = version("p2pdiloco")
+        if welcome.version != ours:
             os.close(memory_fd)
             self._hang_up()
             raise UserError(
@@ -139,7 +145,8 @@ class NodeLink:
                 f"{ours}; stop that node"
             )
         attachment = Attachment(self._connection, memory_fd, welcome.page_url)
-        self._connection, self._num_failures = None, 0
+        self._connection = None
+        self._num_failures = 0
         return attachment
 
     def _hang_up(self) -> None:
@@ -172,7 +179,8 @@ class NodeLink:
     def _is_foreign(self, now: float) -> bool:
         """Returns whether another node runs in the directory. Raises UserError after
         `FOREIGN_S`."""
-        if (user := user_of(self.directory)) is None:
+        user = user_of(self.directory)
+        if user is None:
             return False
         self.reason = f"waiting for the node that runs in {self.directory}"
         self._foreign_since = self._foreign_since or now
@@ -181,7 +189,8 @@ class NodeLink:
         return True
 
     def _start(self) -> None:
-        self.reason, self._foreign_since = "starting the node", None
+        self.reason = "starting the node"
+        self._foreign_since = None
         self._port = STATUS_PORT if _is_free(STATUS_PORT) else 0
         port = ["--port", str(self._port)]
         self.daemon = OwnDaemon(["join", *self._arguments, *port, *self._options])
@@ -199,7 +208,8 @@ def _free_directory(run_id: str) -> tuple[Path, BinaryIO]:
 
 
 def _locked_or_refused(directory: Path) -> BinaryIO:
-    if (lock := _locked(directory)) is None:
+    lock = _locked(directory)
+    if lock is None:
         raise UserError(f"another script uses the node in {directory}; choose another directory")
     return lock
 

@@ -57,19 +57,22 @@ class OptimizerSteps:
             self._counts.clear()
             self._heir = None
             return True
-        count = self._counts[optimizer] = self._counts.get(optimizer, 0) + 1
-        ruled = self._own_of(self.last) if self.last else set()
-        if ruled and ruled.isdisjoint(self._own_of(optimizer)):
+        count = self._counts.get(optimizer, 0) + 1
+        self._counts[optimizer] = count
+        of_last = self._own_of(self.last) if self.last else set()
+        if of_last and of_last.isdisjoint(self._own_of(optimizer)):
             return count >= STAND_IN_STEPS
         if count > 1 and self._heir:  # a new iteration has begun, so the one before ended the last
-            self.last, self._heir = self._heir, None
+            self.last = self._heir
+            self._heir = None
             self._counts.clear()
             return optimizer is self.last
         self._heir = optimizer
         return False
 
     def _own_of(self, optimizer: Optimizer) -> set[int]:
-        seen, num = self._seen.get(optimizer), num_parameters(optimizer)
+        seen = self._seen.get(optimizer)
+        num = num_parameters(optimizer)
         if seen is None or seen.num_parameters != num:
             own = self._own.intersection(map(id, parameters_of(optimizer)))
             seen = self._seen[optimizer] = _Seen(num, own)
@@ -80,7 +83,9 @@ def optimizers_in(given: object) -> list[Optimizer]:
     """Returns the optimizers in the argument of `attach`. Raises UserError for anything else."""
     if given is None:
         return []
-    return [*map(_unwrapped, given if isinstance(given, list | tuple) and given else [given])]
+    if isinstance(given, list | tuple) and given:
+        return [_unwrapped(each) for each in given]
+    return [_unwrapped(given)]
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:

@@ -43,8 +43,10 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
     """Writes a run's spec, initial weights and owner's key. A failed write removes all three."""
     if path.suffix.lower() != ".toml":
         raise UserError(f"{path}: expected the name of a spec file, such as run.toml")
-    weights, key = path.with_suffix(".safetensors"), owner_key_path(path)
-    if taken := [each for each in (path, weights, key) if os.path.lexists(each)]:
+    weights = path.with_suffix(".safetensors")
+    key = owner_key_path(path)
+    taken = [each for each in (path, weights, key) if os.path.lexists(each)]
+    if taken:
         raise UserError(f"{taken[0]} exists already and is not overwritten; name another file")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -66,7 +68,8 @@ def spec_text(path: Path, layout: ModuleLayout) -> str:
     trained = [layout.tensors[name] for name in layout.names("trained")]
     sizes = [math.prod(tensor.shape) for tensor in trained if not tensor.is_embedding]
     num_special = (len(sizes) < len(trained)) + bool(layout.names("buffer"))
-    name, module = f"{stem}-{secrets.token_hex(3)}", path.with_suffix(".safetensors").name
+    name = f"{stem}-{secrets.token_hex(3)}"
+    module = path.with_suffix(".safetensors").name
     return draft_text(script_draft(name, module, sizes, num_special, is_dense=is_dense))
 
 
@@ -77,7 +80,8 @@ class FirstPeer:
         parser = argparse.ArgumentParser(add_help=False)
         parser.add_argument("--dir", type=Path)
         chosen: Path | None = parser.parse_known_args(options)[0].dir
-        draft, owner = read_spec_file(path), read_owner(path)
+        draft = read_spec_file(path)
+        owner = read_owner(path)
         self._directory = chosen or first_peer_directory(draft.name, owner.public_key)
         self._key = owner_key_path(path)
         self._since = time.time()
@@ -92,7 +96,8 @@ class FirstPeer:
             self.daemon = OwnDaemon(self._arguments)
         if self.daemon is None:
             return self._invite_to_running_peer()
-        if reason := self.daemon.why_ended():
+        reason = self.daemon.why_ended()
+        if reason:
             raise UserError(f"the bootstrap peer has ended: {reason}")
         return self.daemon.invite
 

@@ -58,7 +58,8 @@ class StepTokens:
         if self._num_steps == SAMPLED_STEPS:
             self.stop()
         tokens = self._reported or self._sampled // min(self._num_steps, SAMPLED_STEPS)
-        self._reported = self._reported and 0
+        if self._reported is not None:
+            self._reported = 0
         return max(1, tokens)
 
     def count_calls_as_steps(self) -> None:
@@ -73,7 +74,8 @@ class StepTokens:
             self._hooks.popitem()[1].remove()
 
     def _count(self, module: nn.Module, inputs: object) -> None:
-        if (batch := _batch_in(inputs)) is None or id(module) not in self._hooks:
+        batch = _batch_in(inputs)
+        if batch is None or id(module) not in self._hooks:
             return
         for other in self._hooks.keys() - {id(module)}:
             self._hooks.pop(other).remove()
@@ -90,7 +92,8 @@ class StepTokens:
 def tokens_in(inputs: object) -> int:
     """Returns the number of elements of the first tensor if it holds token ids, or else
     its rows."""
-    if (batch := _batch_in(inputs)) is None:
+    batch = _batch_in(inputs)
+    if batch is None:
         return 0
     are_ids = batch.ndim <= 2 and batch.dtype in (torch.int32, torch.int64)
     return batch.numel() if are_ids else len(batch)
@@ -127,5 +130,8 @@ def _entries(module: nn.Module, is_root: bool = True) -> Iterator[nn.Module]:
 def _sample(module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
     if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
         return
-    if torch.is_grad_enabled() and (counter := _SAMPLING.get(module)):
+    if not torch.is_grad_enabled():
+        return
+    counter = _SAMPLING.get(module)
+    if counter:
         counter._count(module, [args, kwargs])

@@ -58,7 +58,8 @@ class StrayChanges:
     def note_step(self) -> None:
         """Records an expected change of the weights."""
         for probe in self._probes:
-            probe.version, probe.num_passes = probe.parameter._version, 0
+            probe.version = probe.parameter._version
+            probe.num_passes = 0
 
     def note_weights(self) -> None:
         """Takes new samples of the watched parameters."""
@@ -84,11 +85,13 @@ class StrayChanges:
                 self._report("updates")
 
     def _report(self, kind: str) -> None:
-        if call := self._unsaid.pop(kind, None):
+        call = self._unsaid.pop(kind, None)
+        if call:
             call()
 
 
 def _moved(probe: _Probe) -> float:
     """Returns how far the parameter has moved from its sample, as a share of the sample's norm."""
-    before, now = probe.sample.cpu().float(), sample_of(probe.parameter).cpu().float()
+    before = probe.sample.cpu().float()
+    now = sample_of(probe.parameter).cpu().float()
     return float((now - before).norm() / before.norm()) if now.shape == before.shape else 1.0

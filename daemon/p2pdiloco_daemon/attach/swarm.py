@@ -58,25 +58,29 @@ def attach(
     timeout_s: float = 1800.0,
     say: Callable[[str], None] | None = None,
 ) -> "Swarm":
-    """Gives the model a run's weights, and from then on merges it after the optimizer's steps.
+    """Loads a run's weights into the model, and from then on merges it after optimizer steps.
 
-    It waits for those first weights and for the run's start, and then not until the loop ends.
-    Under torch.distributed every rank calls it, and together they are one learner.
+    The call waits for the weights and for the run's start. After that, the script does not wait
+    for the run again until its loop ends. Under torch.distributed every rank must call `attach`,
+    and all ranks together are one learner.
 
     Args:
-        model: On its device and with its wrappers.
-        optimizer: Of several, the one that steps last must come last. One that replaces it
-            later is followed. A loop that updates the weights itself calls `Swarm.step`.
+        model: The model, already on its device and inside its wrappers.
+        optimizer: The model's optimizer. If there are several, list the one that steps last at the
+            end. An optimizer that replaces it later is detected. A loop that updates the weights
+            without an optimizer must call `Swarm.step`.
         invite: The invite to the run.
-        start: In place of an invite, the owner's spec file, such as "run.toml". It is written from
-            the model unless it exists, and the run's bootstrap peer is started unless it runs.
-        wait_for: With `start`, the members that a new run waits for, this one included. The wait
-            has no time limit, and `p2pdiloco start` ends it.
-        directory: The node's directory. With neither `invite` nor `start`, it names the run.
+        start: The owner's spec file, such as "run.toml", in place of an invite. If the file does
+            not exist, it is written from the model. The run's bootstrap peer is started if it is
+            not running.
+        wait_for: With `start`, the number of members that a new run waits for, including this one.
+            The wait has no time limit, and `p2pdiloco start` ends it.
+        directory: The node's directory. Without `invite` and `start`, the script joins the run
+            that this directory belongs to.
         join_options: Further flags for `p2pdiloco join`.
         bootstrap_options: Further flags for `p2pdiloco bootstrap`.
         timeout_s: The longest wait for the first weights.
-        say: Shows a line to the user; by default on stderr.
+        say: A function that shows a line to the user. The default prints to stderr.
 
     Raises:
         UserError: If the model does not match the run, or the run cannot be reached.
@@ -102,7 +106,8 @@ def attach(
         say=say or _say_on_stderr,
     )
     reshard(model)
-    if optimizers := optimizers_in(optimizer):
+    optimizers = optimizers_in(optimizer)
+    if optimizers:
         require_own_parameters(model, optimizers)
     _close_earlier(model, request)
     return Swarm(model, optimizer, request)
@@ -231,7 +236,8 @@ class Swarm:
         for daemon in self._membership.daemons:
             daemon.take_warnings()  # those of the wait are over
         if not leader.is_finished:
-            name, has_overwritten = self._membership.spec.name, self._membership.has_overwritten
+            name = self._membership.spec.name
+            has_overwritten = self._membership.has_overwritten
             whose = ", whose weights have replaced the model's" if has_overwritten else ""
             self._tell(f"attached to the run {name}{whose}; status page at {leader.page_url}")
         return leader.is_finished
@@ -298,7 +304,8 @@ class Swarm:
         """Serves the node. Returns the steps until the next turn, or 0 if the run is finished."""
         leader = self._membership.leader
         assert leader
-        if (now := time.monotonic()) >= self._look_at:
+        now = time.monotonic()
+        if now >= self._look_at:
             self._look_at = now + POLL_S
             self._look()
         last = self._steps.last if self._steps else None
@@ -368,7 +375,8 @@ class Swarm:
     def _close_at_exit(self) -> None:
         """Closes at exit. Other ranks may be gone, so rank 0 lingers alone if it has the whole
         model."""
-        leader, has_failed = self._membership.leader, hasattr(sys, "last_value")
+        leader = self._membership.leader
+        has_failed = hasattr(sys, "last_value")
         try:
             if leader and not (has_failed or self.finished or self._membership.is_sharded):
                 leader.go_on_with(self._membership.tensors)

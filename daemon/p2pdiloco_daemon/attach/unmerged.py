@@ -41,7 +41,9 @@ class Unmerged:
     """Finds changes that are not merged. Create it once the model holds the run's weights."""
 
     def __init__(self, model: nn.Module, state: MatchedState, say: Callable[[str], None]) -> None:
-        self._model, self._state, self._say = model, state, say
+        self._model = model
+        self._state = state
+        self._say = say
         self._names_then = set(ModuleState(model))
         # Batch normalization counts its batches, but by default reads the count nowhere.
         fixed = [name for name in state.fixed if not name.endswith("num_batches_tracked")]
@@ -56,7 +58,8 @@ class Unmerged:
 
         `attached` holds the states of all models in this process that take part in a run.
         """
-        if self._optimizers.get(optimizer) == (num := num_parameters(optimizer)):
+        num = num_parameters(optimizer)
+        if self._optimizers.get(optimizer) == num:
             return
         self._optimizers[optimizer] = num
         if self._num_said[_OUTSIDE] < REPEATS_MAX:
@@ -70,7 +73,8 @@ class Unmerged:
 
     def look(self, *, at_once: bool = False) -> None:
         """Scans the model for added, unfrozen or changed tensors, if a scan is due or `at_once`."""
-        if (started := time.monotonic()) < self._look_at and not at_once:
+        started = time.monotonic()
+        if started < self._look_at and not at_once:
             return
         state = self._state
         self._tell(_ADDED, self._added())

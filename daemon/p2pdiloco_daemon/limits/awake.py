@@ -78,7 +78,8 @@ async def _keep_awake(why: str, is_wanted: Callable[[], bool], told: Told | None
 @asynccontextmanager
 async def _sleep_lock(why: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """Yields the process that holds the lock. Raises OSError if the lock cannot be had."""
-    tool, pipe = await asyncio.to_thread(_command, why), asyncio.subprocess.PIPE
+    tool = await asyncio.to_thread(_command, why)
+    pipe = asyncio.subprocess.PIPE
     holder = await asyncio.create_subprocess_exec(
         *tool, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
     )

@@ -31,7 +31,8 @@ def vllm_program() -> str:
     A service may have a shortened PATH, so the folders that uv and pip install to are searched too.
     """
     folders = (os.environ.get("PATH", ""), Path.home() / ".local/bin", Path(sys.executable).parent)
-    if found := shutil.which("vllm", path=os.pathsep.join(map(str, folders))):
+    found = shutil.which("vllm", path=os.pathsep.join(map(str, folders)))
+    if found:
         return os.path.abspath(found)
     raise UserError(
         "--rollout-backend vllm needs the program vllm, which is not on the PATH; install it in an "

@@ -29,8 +29,10 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 1.0
 LIMITED_SAVE_S = 5.0
+"""The interval between saves of the traffic count under a traffic limit. A `kill -9` loses at most
+this much of the count."""
 UNLIMITED_SAVE_S = 60.0
-"""The seconds of traffic count that a `kill -9` may lose, with a traffic limit and without."""
+"""The same interval without a traffic limit."""
 OVERRUNS_MAX = 2
 """The node stops after this many consecutive polls above the memory limit. A single reading is not
 enough, because a fork may distort it."""
@@ -125,7 +127,8 @@ class Controller:
         With `is_unconfirmed`, a pause also warns that the node's final model is not confirmed.
         """
         status = replace(status, control=self.status)
-        if (pause := self.status.pause) or self.comes_back:
+        pause = self.status.pause
+        if pause or self.comes_back:
             facts = Facts(
                 pause=pause, is_unconfirmed=is_unconfirmed, starting="Saving, to start anew."
             )
@@ -233,7 +236,8 @@ class Controller:
         """Saves changes, updates the status, and stops the node if needed. Hold `_changed` to call
         it."""
         self._count_traffic()
-        record, situation = self.state.record, self._situation()
+        record = self.state.record
+        situation = self._situation()
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self._obstacle = await self._find_obstacle(situation)
@@ -285,7 +289,8 @@ class Controller:
     def _keep(self, record: Record) -> None:
         """Makes `record` the current record, and marks it as unsaved if it has changed."""
         if record != self.state.record:
-            self.state.record, self.state.is_record_saved = record, False
+            self.state.record = record
+            self.state.is_record_saved = False
 
     def _note_need(self, num_bytes: int) -> None:
         record = self.state.record
@@ -297,7 +302,10 @@ class Controller:
             self._link.set_traffic_limited(self.limits.traffic is not None)
 
     def _count_traffic(self) -> None:
-        if self._link and (more := self._link.total_bytes() - self._counted_bytes):
+        if not self._link:
+            return
+        more = self._link.total_bytes() - self._counted_bytes
+        if more:
             self._counted_bytes += more
             self.state.usage = dict(with_traffic(self.state.usage, self._situation().today, more))
             self.state.is_usage_saved = False
@@ -331,7 +339,8 @@ class Controller:
     async def _save(self, usage_every_s: float) -> None:
         """Saves what has changed. A change that cannot be written stays in force, and
         is retried."""
-        state, record = self.state, self.state.record
+        state = self.state
+        record = self.state.record
         try:
             if not state.is_record_saved:
                 await asyncio.to_thread(save_record, self._directory, record)
@@ -341,7 +350,8 @@ class Controller:
                 and time.monotonic() - self._usage_saved_at >= usage_every_s
             ):
                 await asyncio.to_thread(save_usage, self._directory, state.usage)
-                state.is_usage_saved, self._usage_saved_at = True, time.monotonic()
+                state.is_usage_saved = True
+                self._usage_saved_at = time.monotonic()
         except StoreError as error:
             self._note_unsaved(error)
         else:

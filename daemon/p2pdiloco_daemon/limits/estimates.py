@@ -129,9 +129,12 @@ def plan_write_cache(spec: RunSpec, spare_bytes: float = math.inf) -> WriteCache
     """Returns the largest cache that fits. It first avoids scratch files, which write most."""
     usable = USABLE_SHARE * spare_bytes
     states = sum(num_bytes for num_bytes in _buffers(spec) if _is_paged(spec, num_bytes))
-    if (everything := states + _deferred_bytes(spec)) <= usable:
-        return WriteCache(True, True, everything)
-    return WriteCache(True, False, states) if states <= usable else WriteCache(False, False, 0)
+    everything = states + _deferred_bytes(spec)
+    if everything <= usable:
+        return WriteCache(holds_states=True, keeps_budget=True, num_bytes=everything)
+    if states <= usable:
+        return WriteCache(holds_states=True, keeps_budget=False, num_bytes=states)
+    return WriteCache(holds_states=False, keeps_budget=False, num_bytes=0)
 
 
 def save_period_s(spec: RunSpec, write_limit: int | None = None) -> float:
@@ -158,7 +161,8 @@ def scratch_bytes(spec: RunSpec) -> int:
 def _deferred_bytes(spec: RunSpec) -> int:
     """Returns the memory for the snapshots, merges and audit inputs that wait to be written."""
     num_values = sum(fragment.size for fragment in fragments_of(spec))
-    state, payload = num_values * _state_width(spec), _payload_bytes(spec, num_values)
+    state = num_values * _state_width(spec)
+    payload = _payload_bytes(spec, num_values)
     merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
     audits = _audit_input_bytes(payload) if spec.security.robust else 0
     return (SNAPSHOTS_HELD - 1) * state + saved_bytes(spec) + merges + audits
@@ -181,7 +185,8 @@ def estimate_memory(
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
     traits = hopeful_traits(devices[0])  # so that no node is refused that could train
     fit = smallest_fit(spec, preferences, traits)
-    rank, beside = learner_bytes(spec, fit, traits), 0
+    rank = learner_bytes(spec, fit, traits)
+    beside = 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
     other += len(devices) * host_embedding_bytes(spec, fit.precision, traits)
     if is_sharded:
@@ -194,7 +199,8 @@ def estimate_memory(
         else:
             other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
     num_on_host = len(devices) if traits.shares_host_memory else 0
-    plain, unquantized = preferences.model_copy(update={"may_quantize": False}), None
+    plain = preferences.model_copy(update={"may_quantize": False})
+    unquantized = None
     if smallest_fit(spec, plain, traits) != fit:
         unquantized = estimate_memory(spec, devices, plain, is_sharded, worker)
     return MemoryEstimate(rank, other, num_on_host, beside, unquantized)
@@ -255,7 +261,8 @@ def disk_bytes(spec: RunSpec) -> int:
     """
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * _state_width(spec)
-    merges, errors = MERGES_ON_DISK * _payload_bytes(spec, sum(sizes)), 0
+    merges = MERGES_ON_DISK * _payload_bytes(spec, sum(sizes))
+    errors = 0
     if _has_error_buffers(spec):
         merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
         errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER

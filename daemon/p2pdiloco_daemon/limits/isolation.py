@@ -62,15 +62,17 @@ class Isolation:
         `departed` those that have said goodbye.
         """
         absent_s = elapsed_s if is_in_reach else 0.0
-        self.partners = {
+        remaining = {
             peer: before_s + absent_s
             for peer, before_s in self.partners.items()
             if peer not in departed and before_s + absent_s < PATIENCE_S
-        } | dict.fromkeys(present, 0.0)
+        }
+        self.partners = remaining | dict.fromkeys(present, 0.0)
         is_cut_off = self.partners and not is_in_reach
         self._cut_off_s = self._cut_off_s + elapsed_s if is_cut_off else 0.0
 
     def train_alone(self) -> None:
         """Gives up the lost partners. It does nothing unless the member is cut off."""
         if self._cut_off_s:
-            self.partners, self._cut_off_s = {}, 0.0
+            self.partners = {}
+            self._cut_off_s = 0.0

@@ -32,7 +32,9 @@ def after_request(
         if limits.runs_on_battery:
             pause_state = replace(pause_state, ignores_battery=False)
         return replace(record, limits=limits, standing=pause_state)
-    if unknown := sorted(set(fields) - ({"until"} if action == "pause" else set())):
+    allowed = {"until"} if action == "pause" else set()
+    unknown = sorted(set(fields) - allowed)
+    if unknown:
         raise UserError(f"{action} takes no field {unknown[0]!r:.40}")
     if action == "pause":
         return replace(record, standing=paused(record.standing, _until(fields, situation)))
@@ -45,7 +47,8 @@ def after_request(
 def store_request(directory: Path, action: str, fields: Mapping[str, object]) -> Control:
     """Applies a request to a stopped node. Raises DirectoryInUseError if the node is running."""
     with lock_directory(directory):
-        state, machine = load_kept(directory), this_machine()
+        state = load_kept(directory)
+        machine = this_machine()
         now = Situation(now=time.time(), is_on_battery=bool(is_on_battery()), usage=state.usage)
         record = replace(state.record, standing=lapsed(state.record.standing, now))
         record = after_request(record, action, fields, now, machine)

@@ -89,15 +89,19 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     gpus = (each for each in _devices(options) if not best_traits(each).shares_host_memory)
     cards = {gpu: await free_gpu_bytes(gpu) for gpu in gpus}
     free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
-    room = min(cards.values(), default=math.inf), math.inf if cards else free
-    needs, whole = (each(spec, options).given(*room) for each in (memory_to_admit, memory_to_join))
-    advice, how = _advice(spec, options), " with a 4-bit base" if needs.unquantized else ""
+    gpu_room = min(cards.values(), default=math.inf)
+    host_room = math.inf if cards else free
+    needs = memory_to_admit(spec, options).given(gpu_room, host_room)
+    whole = memory_to_join(spec, options).given(gpu_room, host_room)
+    advice = _advice(spec, options)
+    how = " with a 4-bit base" if needs.unquantized else ""
     for gpu, on_gpu in cards.items():
         logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu, advice))
         _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
     logger.info("%s", _require_host_memory(needs.host_bytes, free, advice, how))
     _warn_of_worker("memory", whole.host_bytes, free)
-    if figures := await asyncio.to_thread(_require_disk, spec, options.directory.absolute()):
+    figures = await asyncio.to_thread(_require_disk, spec, options.directory.absolute())
+    if figures:
         logger.info("%s", figures)
 
 
@@ -110,7 +114,8 @@ def write_cache_to_join(
     optimizer moments that it saves. The call blocks.
     """
     assert spec.genesis
-    needs, wanted = memory_to_join(spec, options), options.preferences
+    needs = memory_to_join(spec, options)
+    wanted = options.preferences
     fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=threads), wanted)
     room = learner_bytes(spec, fastest) - learner_bytes(spec, smallest_fit(spec, wanted))
     room *= needs.num_ranks_on_host
@@ -129,8 +134,8 @@ def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
     """
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
-    scoring = scorer_bytes(spec) + 3 * weights if scores else 0
-    return _write_cache(spec, max(0, free_host_bytes() - daemon_bytes(spec) - scoring))
+    evaluation = scorer_bytes(spec) + 3 * weights if scores else 0
+    return _write_cache(spec, max(0, free_host_bytes() - daemon_bytes(spec) - evaluation))
 
 
 def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
@@ -194,7 +199,8 @@ def _devices(options: NodeOptions) -> tuple[str, ...]:
 
 def _advice(spec: RunSpec, options: NodeOptions) -> str:
     """Returns the ways in which the user could make this run fit into memory."""
-    wanted, ways = options.preferences, ["close other programs"]
+    wanted = options.preferences
+    ways = ["close other programs"]
     if not options.attaches:
         if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
             ways.insert(0, "add --shard")

@@ -33,7 +33,8 @@ def usable_cores(root: Path = _ROOT) -> int:
 def tree_bytes(pid: int | None = None) -> int:
     """Returns the memory of a process and its descendants. On Linux, shared pages count
     once (PSS)."""
-    leader, total = psutil.Process(pid), 0
+    leader = psutil.Process(pid)
+    total = 0
     for process in (leader, *leader.children(recursive=True)):
         with suppress(psutil.Error):  # it has just ended
             total += process.memory_full_info().pss if psutil.LINUX else process.memory_info().rss
@@ -43,7 +44,8 @@ def tree_bytes(pid: int | None = None) -> int:
 def is_on_battery() -> bool | None:
     """Returns None if there is no battery, or the system does not say."""
     with suppress(OSError, ValueError, AttributeError, NotImplementedError):
-        if (battery := psutil.sensors_battery()) and battery.power_plugged is not None:
+        battery = psutil.sensors_battery()
+        if battery and battery.power_plugged is not None:
             return not battery.power_plugged
     return None
 

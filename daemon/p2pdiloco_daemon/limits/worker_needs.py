@@ -38,8 +38,9 @@ _SPARE_TOKENS = 64
 """Rows are rounded up to multiples of this."""
 _LOGIT_ROWS = 256
 """The positions whose logits a replay, a step with drafts or a scored chunk holds at once."""
-_LOGIT_BYTES_ON_CPU, _LOGIT_BYTES = 8, 32
-"""An accelerator computes the noise of all of them at once."""
+_LOGIT_BYTES_ON_CPU = 8
+_LOGIT_BYTES = 32
+"""The bytes per logit on an accelerator, which computes the sampling noise of all rows at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,11 +112,13 @@ def worker_bytes(
     """Returns the least memory of a worker on its device, beyond what it shares with
     the learner."""
     assert spec.genesis
-    sizes, is_cpu = config_sizes(spec), traits.kind == "cpu"
+    sizes = config_sizes(spec)
+    is_cpu = traits.kind == "cpu"
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
     is_mapped = is_cpu and precision == stored_precision(spec) == "bf16"
     has_own_base = not is_mapped and (backend == TORCH or workload_needs(spec).replays)
-    weights += (has_own_base + (backend == VLLM)) * frozen_bytes(spec, precision, traits)
+    num_bases = int(has_own_base) + int(backend == VLLM)
+    weights += num_bases * frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":  # it widens embedding and head
         weights += 2 * sizes.num_end_values
     if spec.rolls_out_exactly:  # The tie-breaker has the head in float64.
