@@ -185,7 +185,7 @@ class NodeLink:
         self.reason = f"waiting for the node that runs in {self.directory}"
         self._foreign_since = self._foreign_since or now
         if now > self._foreign_since + FOREIGN_S:
-            raise UserError(f"{user} It takes a script only if it is started with --attach.")
+            raise UserError(f"{user} To attach a script, start that node with --attach.")
         return True
 
     def _start(self) -> None:

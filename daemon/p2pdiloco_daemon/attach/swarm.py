@@ -257,7 +257,7 @@ class Swarm:
         self._tokens.count_calls_as_steps()
         self._tell(
             "the model's weights change without a step of a torch optimizer, so nothing is merged; "
-            "call step() of what attach has returned after each update"
+            "after each update, call step() on the object that attach returned"
         )
 
     def _on_jump(self) -> None:
@@ -356,7 +356,7 @@ class Swarm:
         if not self._has_stepped and self._first_weights != self._fingerprints():
             self._tell(
                 "the script has changed the model but counted no step, so nothing was merged; a "
-                "loop without a torch optimizer calls step() of what attach has returned"
+                "loop without a torch optimizer must call step() on the result of attach"
             )
 
     def _fingerprints(self) -> list[str]:

@@ -66,7 +66,7 @@ async def _keep_awake(why: str, is_wanted: Callable[[], bool], told: Told | None
                         await asyncio.sleep(POLL_S)
             await asyncio.sleep(POLL_S)
     except OSError as error:
-        words = "this machine cannot be kept awake (%s); if it sleeps, turn that off"
+        words = "this machine cannot be kept awake (%s); turn off sleep in its power settings"
         if told and told.is_told_of_sleep:
             logger.debug(words, error)
             return

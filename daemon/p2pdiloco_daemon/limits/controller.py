@@ -334,7 +334,7 @@ class Controller:
             self._note_need(int(used_bytes * NEED_MARGIN))
         else:
             self.state.use_min_memory = True
-            self._stop("above the memory limit: starting anew in the way that takes least")
+            self._stop("above the memory limit: restarting with the settings that use least memory")
 
     async def _save(self, usage_every_s: float) -> None:
         """Saves what has changed. A change that cannot be written stays in force, and
