@@ -79,6 +79,9 @@ class Features:
     """No round is lengthened for a slow learner or uplink, and late work is weighted by its age."""
     scales_outer_only: bool
     """With an outer EMA, the outer step alone follows the number of members."""
+    has_partner_mix2: bool
+    """In adaptive rounds of `factored`, a sparse Mix2 averages a node with its partners of Mix1,
+    instead of merging a few values of every member's outer gradient."""
 
 
 @cache
@@ -116,4 +119,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         streams_merges=plans_rounds and since("0.6"),
         keeps_fast_pace=plans_rounds and since("0.6"),
         scales_outer_only=plans_rounds and since("0.6"),
+        has_partner_mix2=since("0.6"),
     )

@@ -202,6 +202,38 @@ class Part:
         return result
 
 
+def complete_mix(
+    gossiped: Vector,
+    row: Row,
+    starts: Mapping[PeerId, Exchanged],
+    differences: Mapping[PeerId, Exchanged],
+    part: Part,
+    step: float,
+) -> Vector:
+    """Mix2 with the partners of Mix1: the mean of the workers' results of the round, f32 [n].
+
+    The paper's round, with one matrix W for both mixes and no momentum, gives worker i
+
+        sum_j w_ij (theta_j - lr D_j)  =  sum_j w_ij y_j
+
+    where y_j is the result of worker j's own outer step. The paper sends D_j. We send y_j - c_j,
+    where c_j is the copy of theta_j that the partner holds after Mix1. That difference is the outer
+    step, plus whatever a sparse Mix1 has not delivered yet. Unlike in the paper, each worker's
+    momentum takes in its own outer gradient, and not the mixed one.
+
+    `gossiped` is the result of the round without a Mix2, in which Mix1 went the share `step` of the
+    way. `starts` has the copies c, f32 [n]. `differences` has y - c on the tensors of `part`, and
+    only those tensors change. What one end of an exchange adds, the other takes away.
+    """
+    copies = {
+        partner: Exchanged(part.take(link.theirs), part.take(link.mine))
+        for partner, link in starts.items()
+    }
+    mixed = mix_parameters(part.take(gossiped), row, copies, 1 - step)
+    mixed = mix_parameters(mixed, row, differences)
+    return part.put(gossiped, mixed)
+
+
 def part_of(fragment: Fragment, names: Collection[str]) -> Part:
     """Returns the part of `fragment` whose tensors are among `names`. The part may be empty."""
     chosen = [slot for slot in fragment.slots if slot.name in names]

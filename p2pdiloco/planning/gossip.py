@@ -30,6 +30,9 @@ of our parameters would fall too far behind."""
 DENSITY_USUAL = 1 / 8
 """The period is the shortest in which the median uplink can send a difference of this density. For
 the same number of bytes, frequent sparse rounds train better than rare dense ones."""
+MIX2_DENSITIES = tuple(density for density in DENSITIES if density >= 1 / 4)
+"""The densities of a Mix2 with partners. A sparser one would spend most of its wait on the
+handshake, and buy less agreement per second."""
 CONTROL_BYTES = 4000
 """The bytes that a round of one fragment sends besides its vectors: the messages of its handshake,
 and a heartbeat to every member."""
@@ -73,6 +76,10 @@ class MixSizes:
     """The most members that take part in one Mix2. It is 1 in a run that has no Mix2."""
     outer_wait_share: float
     """The run's `sync.mix2_wait_share`. It is above 0 in a run that has a Mix2."""
+    partner_mix2_values: int = 0
+    """The number of values that Mix2 covers, in a run where it is with the partners of Mix1. The
+    plan then chooses its density, and ignores `outer_bytes` and `outer_group`. It is 0 in any other
+    run."""
 
     def num_partners(self, num_members: int) -> int:
         """Returns the number of partners in one Mix1. A node that is alone plans for one."""
@@ -115,6 +122,8 @@ class MixPlan(RoundPlan):
     mix2_rounds: int
     """The number of rounds from one Mix2 to the next. It is a power of two, so that nodes whose
     plans differ still have some Mix2 in common."""
+    mix2_density: float | None = None
+    """The density of a Mix2 with partners. It is None in a run that has another Mix2, or none."""
 
 
 def plan_mixes(
@@ -149,6 +158,7 @@ def plan_mixes(
         density_reason=density_reason,
         mix2_s=mix2.wait_s,
         mix2_rounds=mix2.rounds,
+        mix2_density=mix2.density,
         dense_s=sizes.last_bytes / slowest_uplink,
     )
     if measured.scale is None:
@@ -163,6 +173,7 @@ class _Mix2:
 
     wait_s: float
     rounds: int
+    density: float | None = None
 
 
 def _period_steps(
@@ -203,16 +214,34 @@ def _mix1_density(
 def _plan_mix2(
     least: SyncTimes, sizes: MixSizes, measured: Measurements, num_members: int, period_s: float
 ) -> _Mix2:
-    """Plans as many Mix2 as the run's share of waiting allows."""
-    num_partners = min(num_members, sizes.outer_group) - 1
-    if not num_partners:
+    """Spends the run's share of waiting: first on as many Mix2 as possible, and then, in a Mix2
+    with partners, on the highest density that still fits."""
+    group_size = min(num_members, sizes.outer_group)
+    if group_size == 1 and not sizes.partner_mix2_values:
         return _Mix2(wait_s=0.0, rounds=1)
+    uplink = _median_uplink(measured)
     handshakes_s = least.num_fragments * HANDSHAKE_S
-    wait_s = handshakes_s + num_partners * sizes.outer_bytes / _median_uplink(measured)
+    budget_s = sizes.outer_wait_share * period_s
+    if not sizes.partner_mix2_values:
+        wait_s = handshakes_s + (group_size - 1) * sizes.outer_bytes / uplink
+        return _Mix2(wait_s, _rounds_to_afford(wait_s, budget_s))
+
+    num_values = sizes.num_partners(num_members) * sizes.partner_mix2_values
+    waits_s = {
+        density: handshakes_s + _sparse_bytes(num_values, density) / uplink
+        for density in MIX2_DENSITIES
+    }
+    rounds = _rounds_to_afford(min(waits_s.values()), budget_s)
+    density = max(each for each in MIX2_DENSITIES if waits_s[each] <= rounds * budget_s)
+    return _Mix2(waits_s[density], rounds, density)
+
+
+def _rounds_to_afford(wait_s: float, budget_s: float) -> int:
+    """Returns the fewest rounds, as a power of two, whose budgets add up to `wait_s`."""
     rounds = 1
-    while wait_s > sizes.outer_wait_share * rounds * period_s:
+    while wait_s > rounds * budget_s:
         rounds *= 2
-    return _Mix2(wait_s, rounds)
+    return rounds
 
 
 def _median_uplink(measured: Measurements) -> float:

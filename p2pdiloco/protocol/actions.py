@@ -305,6 +305,10 @@ class CutRound:
     fragment: int
     round: int
     partners: tuple[PeerId, ...]
+    density: float | None = None
+    """The planned density, in a Mix2 with the partners of Mix1."""
+    outer_learning_rate: float | None = None
+    """The amended rate; None is the spec's."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,11 @@ class GossipPlan:
     sizes: MixSizes | None = None
     """The sizes of the transfers, if rounds follow the links and the run ends with a last mix."""
 
+    @property
+    def has_partner_mix2(self) -> bool:
+        """Whether Mix2 is with the partners that have completed the round's Mix1."""
+        return self.sizes is not None and self.sizes.partner_mix2_values > 0
+
     def blocks(self, fragment: int) -> Topology | None:
         """Returns the fragment's blocking mix, if it has one."""
         has_mix2 = self.mix2_fragments is None or fragment in self.mix2_fragments

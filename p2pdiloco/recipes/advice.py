@@ -7,7 +7,7 @@ from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_
 from p2pdiloco.recipes.resolve import given_in, recipe_for, settings_of, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec
-from p2pdiloco.strategies.gossip.settings import follows_links
+from p2pdiloco.strategies.gossip.settings import follows_links, has_partner_mix2
 
 HARMFUL_RATE_FACTOR = 3
 """Full fine-tuning is clearly worse at this multiple of its rate."""
@@ -142,9 +142,14 @@ def _idle_warning(draft: RunSpec) -> str | None:
             return f"{effect} in a run that does not scale its settings; remove it"
     if draft.inner.critical_batch_size and not with_defaults(draft).inner.critical_steps:
         return "inner.critical_batch_size has no effect unless the batch is divided; remove it"
-    if draft.sync.rules != SyncSpec().rules and not with_defaults(draft).plans_rounds:
-        return "sync.rules has no effect without the adaptive rounds of a quorum; remove it"
+    if draft.sync.rules != SyncSpec().rules and not _follows_rules(with_defaults(draft)):
+        return "sync.rules has no effect on the rounds of this run; remove it"
     return None
+
+
+def _follows_rules(spec: RunSpec) -> bool:
+    """Whether the rounds of the run depend on `sync.rules`."""
+    return spec.plans_rounds or has_partner_mix2(spec)
 
 
 def _momentum_warning(draft: RunSpec) -> str | None:

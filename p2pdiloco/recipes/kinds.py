@@ -21,9 +21,11 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 def recipe_for(draft: RunSpec) -> Recipe:
     """Chooses by model, adapter, task, rl, sync.strategy and sync.pacing, and by no other key."""
     recipe = recipe_of_0_5(draft)
-    if draft.rl or draft.sync.strategy != "quorum":
+    if draft.rl or draft.sync.strategy not in ("quorum", "factored"):
         return recipe
     recipe |= {"sync.rules": "0.6"}
+    if draft.sync.strategy == "factored":
+        return recipe
     adapts_text = draft.adapter and draft.traits.has_sequences
     if adapts_text:
         recipe |= text_adapter()

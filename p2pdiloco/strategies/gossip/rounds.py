@@ -380,17 +380,33 @@ class Gossiper:
         return round_.grace_until + (LAST_WORD_S if round_.outers.has(peer) else 0.0)
 
     def _end(self, register: FragmentProgress, round_: GossipRound) -> None:
-        node, plan = self.node, self.plan
-        every = node.plan.mix2_rounds if isinstance(node.plan, MixPlan) else 1
-        mix2 = None if (round_.round + 1) % every else plan.blocks(register.index)
-        row = self._row(mix2, round_.round) if mix2 else ALONE
+        node = self.node
+        row = self._mix2_row(register, round_)
         if not row.partners:
             self._finish(register, round_)
             return
         round_.stage, round_.cut_at = GossipStage.CUTTING, node.now
         mix = MixId(register.index, round_.round, "outer")
         round_.outers = PairExchanges(mix, row, node.now)
-        node.do(CutRound(register.index, round_.round, round_.outers.partners))
+        density = node.plan.mix2_density if isinstance(node.plan, MixPlan) else None
+        rate = self._amended_rate(self._next_version(register))
+        node.do(CutRound(register.index, round_.round, round_.outers.partners, density, rate))
+
+    def _mix2_row(self, register: FragmentProgress, round_: GossipRound) -> Row:
+        """Returns the partners and weights of the round's Mix2. Most rounds have none."""
+        planned = self.node.plan
+        interval = planned.mix2_rounds if isinstance(planned, MixPlan) else 1
+        topology = self.plan.blocks(register.index)
+        if topology is None or (round_.round + 1) % interval:
+            return ALONE
+        if self.plan.has_partner_mix2:
+            return round_.starts.whole()
+        return self._row(topology, round_.round)
+
+    def _amended_rate(self, version: int) -> float | None:
+        """Returns the outer learning rate that the owner has ordered for this version, if any."""
+        orders = self.node.orders
+        return amendment_of(orders.amendment_for(version) if orders else None).outer_learning_rate
 
     def _end_last(self, register: FragmentProgress, round_: GossipRound) -> None:
         """Takes the learner's steps into our state as they are, for the last mix to average."""
@@ -415,10 +431,9 @@ class Gossiper:
         self, register: FragmentProgress, round_: GossipRound, rate: float | None = None
     ) -> None:
         round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
-        round_.closed_at, orders = self.node.now, self.node.orders
-        amendment = amendment_of(orders.amendment_for(round_.next_version) if orders else None)
+        round_.closed_at = self.node.now
         rows = round_.starts.whole(), round_.outers.whole() if round_.outers else None
-        rate = rate or amendment.outer_learning_rate
+        rate = rate or self._amended_rate(round_.next_version)
         self.node.do(FinishRound(register.index, round_.round, round_.next_version, *rows, rate))
 
     def _next_version(self, register: FragmentProgress) -> int:

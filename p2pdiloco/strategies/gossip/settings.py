@@ -45,6 +45,18 @@ def gossip_autoscales(spec: RunSpec) -> bool:
     return follows_links(spec) and spec.inner.autoscale
 
 
+def has_partner_mix2(spec: RunSpec) -> bool:
+    """Whether Mix2 averages a node with its partners of Mix1 (see `optim.mixing.complete_mix`).
+
+    With a dense codec, or a merge rule other than the mean, Mix2 merges the outer gradients of all
+    members instead.
+    """
+    sync = spec.sync
+    is_sparse_mean = sync.is_sparse and sync.merge == "mean"
+    is_adaptive_factored = sync.strategy == "factored" and follows_links(spec)
+    return spec.features.has_partner_mix2 and is_adaptive_factored and is_sparse_mean
+
+
 def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
     """Returns who mixes with whom, if the run gossips."""
     if not spec.sync.gossips:
@@ -82,6 +94,7 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
         outer_bytes=expected_bytes(outer_size, sync.wire, sync.density),
         outer_group=mix2.size if mix2 else 1,
         outer_wait_share=sync.mix2_wait_share,
+        partner_mix2_values=outer_size if mix2 and has_partner_mix2(spec) else 0,
     )
 
 
@@ -150,8 +163,9 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
     if not spec.sync.gossips:
         return COPIES_BYTES_PER_PARAMETER if mixes_below_quorum(spec) else 0
     partners = PARTNERS[spec.sync.mix]
-    invites_all = spec.sync.strategy == "factored" and blocking_mix(spec)
-    swaps = partners + (GLOBAL_MEMBERS_MAX - 1 if invites_all else 0)
+    swaps = partners
+    if spec.sync.strategy == "factored" and blocking_mix(spec):
+        swaps += partners if has_partner_mix2(spec) else GLOBAL_MEMBERS_MAX - 1
     remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
     error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and blocking_mix(spec) else 0
     last = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0

@@ -14,13 +14,15 @@ from p2pdiloco.optim.mixing import (
     Continuation,
     Exchanged,
     WorkerState,
+    complete_mix,
     disagreement_limit,
     finish_round,
     mix_gradients,
     mix_parameters,
+    part_of,
 )
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.mixing_plan import Row
+from p2pdiloco.protocol.mixing_plan import ALONE, Row
 from p2pdiloco.strategies.gossip.factors import (
     DILOCO,
     GLOBAL_M1,
@@ -242,3 +244,29 @@ def test_a_learner_can_go_on_from_the_next_start_by_itself(
     np.testing.assert_allclose(got.start, expected.start, atol=1e-5)
     np.testing.assert_array_equal(got.momentum, expected.momentum)
     np.testing.assert_array_equal(got.start, continuation.start(local))
+
+
+# -------------------------------------------------------------------- Mix2 with the partners
+
+
+def test_a_mix2_with_a_partner_is_the_papers_round_however_far_the_copies_lag() -> None:
+    rng = np.random.default_rng(0)
+    starts = {peer: rng.standard_normal(N, np.float32) for peer in (A, B)}
+    gradients = {peer: rng.standard_normal(N, np.float32) for peer in (A, B)}
+    copies = {peer: starts[peer] + rng.standard_normal(N, np.float32) for peer in (A, B)}
+    rate, step = np.float32(1.2), 0.5
+    results = {peer: starts[peer] - rate * gradients[peer] for peer in (A, B)}
+    halves = Row(0.5, {B: 0.5})
+    copied = {B: Exchanged(copies[B], copies[A])}
+    gossiped = mix_parameters(results[A], halves, copied, step)
+    part = part_of(FRAGMENT, {"b"})
+    sent = {peer: part.take(results[peer] - copies[peer]) for peer in (A, B)}
+    differences = {B: Exchanged(sent[B], sent[A])}
+
+    mixed = complete_mix(gossiped, halves, copied, differences, part, step)
+    papers = (starts[A] + starts[B]) / 2 - rate * (gradients[A] + gradients[B]) / 2
+    np.testing.assert_allclose(mixed[400:], papers[400:], atol=1e-5)
+    np.testing.assert_array_equal(mixed[:400], gossiped[:400])
+
+    failed = complete_mix(gossiped, ALONE, copied, differences, part, step)
+    np.testing.assert_array_equal(failed, gossiped)

@@ -26,6 +26,7 @@ SPARSE = MixSizes(
     outer_wait_share=0.02,
 )
 FACTORED = replace(SPARSE, outer_bytes=SIZE // 30, outer_group=16)
+WITH_PARTNERS = replace(FACTORED, partner_mix2_values=SIZE)
 
 
 def plan(
@@ -77,10 +78,11 @@ def test_a_false_claim_of_slow_steps_lengthens_the_period_within_a_bound() -> No
 @pytest.mark.parametrize("uplink", [1.0, 1e5, 1e7, 1e15])
 @pytest.mark.parametrize("step_s", [1e-9, 0.25, 10.0])
 @pytest.mark.parametrize("share", [0.001, 0.02, 1.0])
+@pytest.mark.parametrize("sizes", [FACTORED, WITH_PARTNERS])
 def test_mix2_blocks_for_at_most_its_share_of_the_time(
-    uplink: float, step_s: float, share: float
+    uplink: float, step_s: float, share: float, sizes: MixSizes
 ) -> None:
-    made = plan(uplink, replace(FACTORED, outer_wait_share=share), steps_s=(step_s,) * 4)
+    made = plan(uplink, replace(sizes, outer_wait_share=share), steps_s=(step_s,) * 4)
     assert made.mix2_s <= share * made.mix2_rounds * made.period_s
     assert made.mix2_rounds.bit_count() == 1
 
@@ -90,3 +92,18 @@ def test_a_larger_share_gives_more_rounds_a_mix2_and_keeps_the_period() -> None:
     plans = [plan(1e5, replace(FACTORED, outer_wait_share=share)) for share in shares]
     assert [made.mix2_rounds for made in plans] == [64, 8, 4, 1]
     assert len({made.period_s for made in plans}) == 1
+
+
+def test_a_larger_share_never_moves_fewer_values_in_a_mix2_with_partners() -> None:
+    shares = [percent / 100 for percent in range(1, 101)]
+    plans = [plan(1e6, replace(WITH_PARTNERS, outer_wait_share=share)) for share in shares]
+    densities = [made.mix2_density or 0.0 for made in plans]
+    assert (min(densities), max(densities)) == (1 / 4, 1 / 2)
+    moved = [density / made.mix2_rounds for density, made in zip(densities, plans, strict=True)]
+    assert moved == sorted(moved)
+
+
+def test_a_mix2_with_partners_costs_the_same_in_a_larger_swarm() -> None:
+    small = plan(1e6, WITH_PARTNERS, num_members=4)
+    large = plan(1e6, WITH_PARTNERS, num_members=16)
+    assert (large.mix2_s, large.mix2_rounds) == (small.mix2_s, small.mix2_rounds)

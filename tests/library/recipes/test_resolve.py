@@ -153,8 +153,9 @@ def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | N
 @pytest.mark.parametrize("kind", ["factored", "gossip"])
 def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(kind: str) -> None:
     keys = KINDS[kind] | ({"sync.mix": "GlobalM1LocalM2"} if kind == "gossip" else {})
-    usual = with_defaults(draft(keys))
-    tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}))
+    defaults = "0.5" if kind == "factored" else DEFAULTS  # A new factored run always needs 10.
+    usual = with_defaults(draft(keys, defaults))
+    tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}, defaults))
     assert b"mix2_wait_share" not in canonical_bytes(usual) and usual.rounds_protocol_version == 1
     assert b"mix2_wait_share" in canonical_bytes(tuned) and tuned.rounds_protocol_version == 10
 
@@ -268,7 +269,7 @@ def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
 def test_a_new_run_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
     old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", DEFAULTS))
     assert not old.inner.critical_batch_size and old.rounds_protocol_version <= 9
-    if new.rl or new.sync.strategy != "quorum":
+    if new.rl or new.sync.strategy not in ("quorum", "factored"):
         assert new == old
         return
     expected = {"sync.rules"}
@@ -304,3 +305,7 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
 def test_a_harmful_combination_is_told_with_its_cure(keys: Keys, advice: str) -> None:
     warnings = [*draft_warnings(draft(keys)), merge_rule_warning(with_defaults(draft(keys)))]
     assert [advice in warning for warning in warnings if warning] == [True]
+
+
+def test_a_factored_run_may_name_the_rules_of_its_mix2() -> None:
+    assert not draft_warnings(draft(KINDS["factored"] | {"sync.rules": "0.6"}))

@@ -1,7 +1,11 @@
 """Production nodes that gossip, in virtual time."""
 
+import random
+from dataclasses import replace
+
 import pytest
 from seeds import seeds
+from simulated_swarms import SIZES
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
@@ -9,7 +13,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import finish, finish_gossip, run_gossip_trial
+from p2pdiloco.simulation.trial import finish, finish_gossip, run_gossip_trial, suffer
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube, ring
 
@@ -53,6 +57,19 @@ def count(world: World) -> int:
 @pytest.mark.parametrize("seed", seeds(10, quick=1))
 def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
     run_gossip_trial(seed)
+
+
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
+def test_the_promises_hold_under_drawn_faults_in_a_mix2_with_partners(seed: int) -> None:
+    sizes = replace(SIZES, mix="hypercube", outer_wait_share=0.3, partner_mix2_values=10**5)
+    plan = GossipPlan(mix1=hypercube, mix2=everybody, seed="test", by_quorum=True, sizes=sizes)
+    world = World(seed, Swarm(num_machines=4, num_fragments=2, gossip=plan))
+    world.start_all()
+    suffer(world, random.Random(seed))
+    finish_gossip(world)
+    counted = world.mixings.counted
+    mix2 = [(mix, pair) for mix, pair in counted if mix.part == "outer"]
+    assert mix2 and all((replace(mix, part="start"), pair) in counted for mix, pair in mix2)
 
 
 def test_one_seed_gives_one_history() -> None:

@@ -3,10 +3,11 @@
 import pytest
 
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import DEFAULTS, GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.strategies.gossip.settings import (
     blocking_mix,
     gossip_plan,
+    has_partner_mix2,
     mix_step,
     mixing_bytes_per_parameter,
     outer_parts,
@@ -44,6 +45,25 @@ def test_a_wait_share_of_0_leaves_out_mix2_and_its_memory() -> None:
     spec = gossip.model_copy(update={"sync": factored})
     assert blocking_mix(spec) is None
     assert mixing_bytes_per_parameter(spec) == mixing_bytes_per_parameter(gossip)
+
+
+def factored_run(defaults: str | None = DEFAULTS, **sync: object) -> RunSpec:
+    settings = SyncSpec.model_validate({"strategy": "factored", **sync})
+    return with_defaults(RunSpec(name="a", defaults=defaults, sync=settings))
+
+
+def test_a_new_factored_run_has_its_mix2_with_partners_and_needs_less_memory() -> None:
+    new, old = factored_run(), factored_run("0.5")
+    assert has_partner_mix2(new) and new.rounds_protocol_version == 10
+    assert not has_partner_mix2(old) and not has_partner_mix2(factored_run(None))
+    assert mixing_bytes_per_parameter(new) < mixing_bytes_per_parameter(old)
+
+
+@pytest.mark.parametrize("keys", [{"wire": "int8"}, {"merge": "rda"}, {"adaptive": False}])
+def test_other_codecs_merge_rules_and_fixed_rounds_keep_the_mix2_of_everybody(
+    keys: dict[str, object],
+) -> None:
+    assert not has_partner_mix2(factored_run(DEFAULTS, **keys))
 
 
 @pytest.mark.parametrize(

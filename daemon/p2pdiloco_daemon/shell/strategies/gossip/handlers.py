@@ -28,6 +28,7 @@ class GossipHandlers(StrategyHandlers):
         super().__init__(shell)
         self.served = self._vectors = Vectors(shell.storage, settings)
         self._outer = GossipOuterStep(shell.storage.replica, self._vectors, settings)
+        self._has_partner_mix2 = settings.has_partner_mix2
         self._monitor = DisagreementMonitor(shell.exchange, self._vectors, self._outer)
         self._cuts: dict[int, actions.CutRound] = {}
         self._endings: dict[int, tuple[actions.FinishRound, Continuation | FragmentState]] = {}
@@ -82,7 +83,10 @@ class GossipHandlers(StrategyHandlers):
     async def _cut(self, action: actions.CutRound, local: Vector) -> None:
         mix = MixId(action.fragment, action.round, "outer")
         with self._reporting_failure(action):
-            swap = await self._storage.compute(self._outer.cut, mix, local, action.partners)
+            if self._has_partner_mix2:
+                swap = await self._storage.compute(self._outer.cut_for_partners, action, local)
+            else:
+                swap = await self._storage.compute(self._outer.cut, mix, local, action.partners)
             self._vectors.offer(swap)
             self._shell.post(events.RoundCut(action.fragment, action.round))
 
@@ -95,7 +99,9 @@ class GossipHandlers(StrategyHandlers):
                 self._endings[p] = action, start
                 is_sent = learner and learner.end_round(p, version, start.base, start.share)
             else:
-                state = await self._storage.compute(self._outer.finish_cut, action)
+                outer = self._outer
+                finish = outer.finish_with_partners if self._has_partner_mix2 else outer.finish_cut
+                state = await self._storage.compute(finish, action)
                 self._endings[p] = action, state
                 is_sent = learner and learner.install(p, version, state.anchor)
             if not is_sent:

@@ -11,19 +11,24 @@ from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.mixing import (
     Continuation,
     WorkerState,
+    complete_mix,
     finish_round,
     mix_gradients,
     mix_parameters,
 )
 from p2pdiloco.optim.replica import Replica, StaleBaseError
-from p2pdiloco.protocol.actions import FinishRound
+from p2pdiloco.protocol.actions import CutRound, FinishRound
 from p2pdiloco.protocol.ids import MixId, PeerId
-from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings, Swap, Vectors
 
 
 class GossipOuterStep:
-    """Ends a round by `continuation` and `finish`, or with a Mix2 by `cut` and `finish_cut`."""
+    """Computes the state with which the next round starts. Each way to do so has two steps:
+
+    without a Mix2                  `continuation`, then `finish`
+    Mix2 of outer gradients         `cut`, then `finish_cut`
+    Mix2 with the partners of Mix1  `cut_for_partners`, then `finish_with_partners`
+    """
 
     def __init__(self, replica: Replica, vectors: Vectors, settings: MixSettings) -> None:
         self._replica = replica
@@ -72,7 +77,8 @@ class GossipOuterStep:
             gradient = part.put(gradient, candidate - own)
         self._cuts[mix.fragment] = gradient, candidate - own if self._settings.error_decay else None
         swap = Swap(mix, own, partners)
-        swap.coded[self._settings.me] = None, (MixVector(None, payload), own)
+        for peer in partners:
+            swap.prepare(peer, payload, own)
         return swap
 
     def finish_cut(self, action: FinishRound) -> FragmentState:
@@ -95,6 +101,43 @@ class GossipOuterStep:
         if error is not None:
             self._errors[p] = action.version, error
         return finished
+
+    def cut_for_partners(self, action: CutRound, local: Vector) -> Swap:
+        """Encodes for each partner how the result of our own outer step differs from the copy of
+        our start that it holds. The swap keeps our outer gradient as `own`."""
+        settings = self._settings
+        part = settings.outer_parts[action.fragment]
+        state = self._base(action)
+        starts = self._vectors.offered(MixId(action.fragment, action.round, "start"))
+        gradient = state.anchor - local
+        rate = action.outer_learning_rate or settings.learning_rate
+        result = finish_round(_worker(state), state.anchor, gradient, rate, settings.momentum).start
+        swap = Swap(MixId(action.fragment, action.round, "outer"), gradient, action.partners)
+        for peer in action.partners:
+            difference = part.take(result - starts.arrived.get(peer, starts.own))
+            payload = encode(difference, settings.outer_wire, action.density)
+            swap.prepare(peer, payload, decode(payload, difference.size, settings.outer_wire))
+        return swap
+
+    def finish_with_partners(self, action: FinishRound) -> FragmentState:
+        """Ends the round as without a Mix2, and then averages with the partners that completed
+        Mix2."""
+        assert action.outers
+        settings = self._settings
+        state, mixed = self._mixed_start(action)
+        starts = self._vectors.offered(MixId(action.fragment, action.round, "start"))
+        outers = self._vectors.offered(MixId(action.fragment, action.round, "outer"))
+        rate = action.outer_learning_rate or settings.learning_rate
+        gossiped = finish_round(_worker(state), mixed, outers.own, rate, settings.momentum)
+        start = complete_mix(
+            gossiped.start,
+            action.outers,
+            starts.exchanged(),
+            outers.exchanged(),
+            settings.outer_parts[action.fragment],
+            settings.mix_step,
+        )
+        return make_finite_state(action.fragment, action.version, start, gossiped.momentum)
 
     def average(self, action: FinishRound) -> FragmentState:
         """Returns the mean of the last mix. Vectors add as decoded and in the order of names, so
@@ -131,7 +174,7 @@ class GossipOuterStep:
             state.anchor, action.starts, exchanged, self._settings.mix_step
         )
 
-    def _base(self, action: FinishRound) -> FragmentState:
+    def _base(self, action: CutRound | FinishRound) -> FragmentState:
         state = self._replica.state(action.fragment)
         if state is None or state.version != action.round:
             raise StaleBaseError(f"fragment {action.fragment} is no longer in round {action.round}")

@@ -30,6 +30,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import (
     RETURNING_MAX,
     follows_links,
+    has_partner_mix2,
     last_wire,
     mix_step,
     outer_parts,
@@ -67,6 +68,8 @@ class MixSettings:
     """Whether what Mix2 did not send enters our own outer step, instead of a later Mix2."""
     last_wire: WireFormat | None = None
     """The codec of the last mix, in a run that has one."""
+    has_partner_mix2: bool = False
+    """Whether Mix2 averages this node with its partners of Mix1."""
 
     @classmethod
     def of(cls, spec: RunSpec, me: PeerId) -> Self:
@@ -86,6 +89,7 @@ class MixSettings:
             unmixed_scale=unmixed_scale(spec),
             keeps_rest=adapts,
             last_wire=last_wire(spec) if adapts else None,
+            has_partner_mix2=has_partner_mix2(spec),
         )
 
 
@@ -108,6 +112,11 @@ class Swap:
     payloads: dict[PeerId, Buffer] = field(default_factory=dict)
     """In the last mix, which has many partners, their vectors stay encoded."""
     density: float | None = None
+
+    def prepare(self, peer: PeerId, payload: bytes, decoded: Vector) -> None:
+        """Sets the payload that this partner will be sent, and the vector that it decodes to."""
+        self.coded[peer] = None, (MixVector(None, payload), decoded)
+        self.arrived[peer] = decoded
 
     def exchanged(self) -> dict[PeerId, Exchanged]:
         """Returns each partner's vector, and ours as it decoded it (after a restart, `own`)."""
@@ -174,7 +183,8 @@ class Vectors:
         swap = self._swap(mix)
         if swap is None or peer not in swap.partners:
             return None
-        to, base = (peer, held) if mix.part == "start" else (self._settings.me, None)
+        to = self._settings.me if mix.part == "local" else peer
+        base = held if mix.part == "start" else None
         if to not in swap.coded or swap.coded[to][0] != base:
             swap.coded[to] = base, await self._storage.compute(self._encode, swap, to, base)
         vector, swap.arrived[peer] = swap.coded[to][1]
@@ -220,9 +230,7 @@ class Vectors:
 
     def _encode(self, swap: Swap, peer: PeerId, held: int | None) -> Coded:
         mix, settings = swap.mix, self._settings
-        if mix.part == "outer":
-            payload = encode(swap.own, settings.outer_wire, settings.density)
-            return MixVector(None, payload), swap.own
+        assert mix.part != "outer", "the payloads of Mix2 are prepared when the round is cut"
         if wire := self._last_wire(mix):
             return MixVector(None, encode(swap.own, wire)), swap.own
         if mix.part == "local" or not settings.partners_return:

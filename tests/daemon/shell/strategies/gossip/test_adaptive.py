@@ -19,16 +19,19 @@ from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
+from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
 from p2pdiloco_daemon.status.plan import Plan
 
 NAMES = ("anna", "bert", "cleo", "dora")
 STEP_S = 0.25
 
 
-def new_swarm(directory: Path, steps: int | None = None, **sync: Any) -> VirtualSwarm:
+def new_swarm(
+    directory: Path, steps: int | None = None, defaults: str = DEFAULTS, **sync: Any
+) -> VirtualSwarm:
     """The run ends after so many `steps` of all members together."""
-    spec = with_defaults(RunSpec(name="new", sync=SyncSpec(**{"strategy": "gossip", **sync})))
+    settings = SyncSpec(**{"strategy": "gossip", **sync})
+    spec = with_defaults(RunSpec(name="new", defaults=defaults, sync=settings))
     end = EndSpec(tokens=steps and steps * TOKENS_PER_STEP)
     tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec(), "end": end}
     return drifting_swarm(directory, dict(spec.sync), outer=spec.outer, **tables)
@@ -79,14 +82,17 @@ def test_rounds_use_most_of_a_slow_link_and_learners_hardly_wait(
     swarm.play(scenario)
 
 
-def test_factored_blocks_in_each_round_where_that_is_cheap(tmp_path: Path) -> None:
-    swarm = new_swarm(tmp_path, strategy="factored")
+@pytest.mark.parametrize(("defaults", "mix2"), [(DEFAULTS, "then 1 of 1"), ("0.5", "then 3 of 3")])
+def test_factored_blocks_in_each_round_where_that_is_cheap(
+    tmp_path: Path, defaults: str, mix2: str
+) -> None:
+    swarm = new_swarm(tmp_path, defaults=defaults, strategy="factored")
 
     async def scenario() -> None:
         start(swarm, 100, 4 * (6.0,))
         await swarm.train(100)
         rounds = list(swarm.shells["anna"].node.state.rounds)[-5:]
-        assert all("then 3 of 3" in round_.reason for round_ in rounds)
+        assert all(mix2 in round_.reason for round_ in rounds)
 
     swarm.play(scenario)
 
@@ -94,7 +100,7 @@ def test_factored_blocks_in_each_round_where_that_is_cheap(tmp_path: Path) -> No
 def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> tuple[int, float]:
     """Returns a learner's steps in 40 s of pure noise, and the distance between the members' starts
     of a round in the second half of that time."""
-    spec = with_defaults(RunSpec(name="new", sync=SyncSpec(strategy="factored")))
+    spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=SyncSpec(strategy="factored")))
     sync = dict(spec.sync) | keys | {"mix2_wait_share": wait_share}
     tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec()}
     swarm = drifting_swarm(directory, sync, outer=spec.outer, **tables)
@@ -118,7 +124,8 @@ def test_a_larger_wait_share_gives_more_waiting_and_less_disagreement(tmp_path: 
     steps, distances = zip(*runs, strict=True)
     assert steps[0] >= 40 / STEP_S - 1
     assert steps[0] > steps[1] > steps[2]
-    assert distances[0] > distances[1] > distances[2]
+    assert distances[1] < 0.9 * distances[0]
+    assert distances[2] < 0.9 * distances[1]
 
 
 def test_a_dense_mix2_in_pairs_lowers_the_disagreement_by_a_tenth(tmp_path: Path) -> None:

@@ -12,10 +12,11 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
 from p2pdiloco.optim.fragment_state import make_state
+from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.replica import StaleBaseError
-from p2pdiloco.protocol.actions import FinishRound
-from p2pdiloco.protocol.ids import MixId
-from p2pdiloco.protocol.mixing_plan import Row
+from p2pdiloco.protocol.actions import CutRound, FinishRound
+from p2pdiloco.protocol.ids import MixId, PeerId
+from p2pdiloco.protocol.mixing_plan import ALONE, Row
 from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.shell.strategies.gossip.outer_step import GossipOuterStep
 from p2pdiloco_daemon.shell.strategies.gossip.vectors import Vectors
@@ -157,5 +158,46 @@ def test_the_unsent_rest_enters_only_the_round_after_a_finished_one(
         hold(ours, version)
         swap = step.cut(MixId(P, version, "outer"), ours.offered(start(version)).own, (B,))
         assert swap.own[:2].tolist() == [0, rest]
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("amended_rate", [None, 0.2])
+def test_a_sparse_mix2_brings_partners_together_and_keeps_their_mean(
+    tmp_path: Path, amended_rate: float | None
+) -> None:
+    async def scenario(ours: Vectors, theirs: Vectors) -> None:
+        ends = {A: ours, B: theirs}
+        partner_of = {A: B, B: A}
+        outer = MixId(P, 1, "outer")
+        rng = np.random.default_rng(0)
+
+        async def exchange(mix: MixId) -> None:
+            for me, partner in partner_of.items():
+                vector = await ends[partner].vector_for(me, mix, None)
+                assert vector
+                await ends[me].take(mix, partner, vector, None)
+
+        for me, end in ends.items():
+            end._settings = replace(end._settings, outer_wire="sparse", mix_step=0.5)
+            values = GENESIS[P].anchor + rng.normal(0, 0.1, SIZE).astype(np.float32)
+            end._storage.hold_own(make_state(P, 1, values, np.zeros(SIZE, np.float32)))
+            end.open(start(1), (partner_of[me],))
+        await exchange(start(1))
+        for me, end in ends.items():
+            local = end.offered(start(1)).own + rng.normal(0, 0.1, SIZE).astype(np.float32)
+            action = CutRound(P, 1, (partner_of[me],), 0.5, amended_rate)
+            end.offer(outer_step(end).cut_for_partners(action, local))
+        await exchange(outer)
+
+        def finished(me: PeerId, counts: bool) -> Vector:
+            row = Row(0.5, {partner_of[me]: 0.5})
+            action = FinishRound(P, 1, 2, row, row if counts else ALONE, amended_rate)
+            return outer_step(ends[me]).finish_with_partners(action).anchor
+
+        mixed = [finished(me, counts=True) for me in ends]
+        gossiped = [finished(me, counts=False) for me in ends]
+        assert norm(mixed[0] - mixed[1]) < 0.5 * norm(gossiped[0] - gossiped[1])
+        np.testing.assert_allclose(mixed[0] + mixed[1], gossiped[0] + gossiped[1], atol=1e-5)
 
     play(tmp_path, scenario)
