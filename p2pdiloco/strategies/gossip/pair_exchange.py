@@ -1,12 +1,14 @@
 """The pairwise exchanges of one mix, and their handshake.
 
-An exchange counts only if both ends have the other's vector; else both keep the identity in its
-place, so that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end
-tells the other how far it got, again and again until both say that the link is whole:
+An exchange counts only if each end has the other's vector. Otherwise both ends leave it out, so
+that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end keeps
+reporting its stage to the other until the exchange is settled:
 
-    open --> half (we have theirs) --> whole (and they have ours)          void: does not count
+    open --> half (we have their vector) --> whole (they also have ours)
+      |        |
+      +--------+--> void (the exchange does not count)
 
-If the last message is lost, the waiting end repeats its own and is told the outcome.
+If the last report is lost, the end that still waits repeats its own, and is told the outcome.
 """
 
 from collections.abc import Sequence
@@ -19,32 +21,36 @@ from p2pdiloco.protocol.wire import Link, LinkStage
 
 @dataclass(slots=True)
 class _End:
-    """The state of the exchange with one partner. `weight` is the smaller of both ends'."""
+    """Our end of the exchange with one partner."""
 
     weight: float
-    offered: bool = False
-    asked: bool = False
-    have: bool = False
+    """The smaller of the weights that the two ends have given the exchange."""
+    has_offered: bool = False
+    """Whether the partner has told us that its vector is ready."""
+    is_fetching: bool = False
+    has_arrived: bool = False
     has_ours: bool = False
+    """Whether the partner has told us that it has our vector."""
     failure: str | None = None
+    """The reason why the exchange is void, if it is."""
 
     @property
     def stage(self) -> LinkStage:
         if self.failure:
             return "void"
-        if not self.have:
+        if not self.has_arrived:
             return "open"
         return "whole" if self.has_ours else "half"
 
 
 class PairExchanges:
-    """This node's exchanges with the partners of `row`, which started at time `begun`."""
+    """This node's exchanges with the partners of `row`. They started at the time `begun`."""
 
     def __init__(self, mix: MixId, row: Row, begun: float):
         self.mix = mix
         self.begun = begun
         self.arrived = begun
-        """When the last vector came in."""
+        """The time at which the latest vector arrived, or `begun` if none has."""
         self._ends = {peer: _End(weight) for peer, weight in row.partners.items()}
 
     @property
@@ -52,61 +58,71 @@ class PairExchanges:
         return tuple(self._ends)
 
     def link(self, peer: PeerId) -> Link:
-        """Returns the report for the partner."""
-        end, mix = self._ends[peer], self.mix
-        return Link(mix.fragment, mix.round, mix.part, end.stage, end.weight)
+        """Returns the report that tells this partner our stage."""
+        end = self._ends[peer]
+        return Link(self.mix.fragment, self.mix.round, self.mix.part, end.stage, end.weight)
 
     def heard(self, peer: PeerId, link: Link) -> bool:
-        """Takes in what a partner says; returns whether it needs an answer."""
+        """Records a partner's report, and returns whether the partner needs ours in reply."""
         end = self._ends[peer]
-        is_first, end.offered = not end.offered, True
+        is_first = not end.has_offered
+        end.has_offered = True
         end.weight = min(end.weight, link.weight)
         if link.stage == "void":
             end.failure = end.failure or "it does not count the exchange"
             return False
         end.has_ours |= link.stage != "open"
-        return is_first or (link.stage != "whole" and end.stage in ("whole", "void"))
+        lacks_outcome = link.stage != "whole" and end.stage in ("whole", "void")
+        return is_first or lacks_outcome
 
     def wants(self, peer: PeerId) -> bool:
         """Whether to fetch the partner's vector now."""
         end = self._ends[peer]
-        return end.offered and not (end.asked or end.have or end.failure)
+        return end.has_offered and not (end.is_fetching or end.has_arrived or end.failure)
 
     def ask(self, peer: PeerId) -> None:
-        self._ends[peer].asked = True
+        """Records that we have begun to fetch the partner's vector."""
+        self._ends[peer].is_fetching = True
 
     def fetched(self, peer: PeerId, now: float) -> None:
         end = self._ends[peer]
-        end.asked, end.have, self.arrived = False, True, now
+        end.is_fetching = False
+        end.has_arrived = True
+        self.arrived = now
 
     def failed(self, peer: PeerId, reason: str, for_good: bool) -> None:
-        """Notes a failed fetch. It is retried at the partner's next message, unless `for_good`."""
+        """Records a failed fetch. Unless `for_good`, the partner's next report starts another."""
         end = self._ends[peer]
-        end.asked = False
+        end.is_fetching = False
         if for_good:
             end.failure = reason
 
     def give_up(self, peer: PeerId, reason: str) -> None:
+        """Makes the exchange void. If it already is, it keeps its first reason."""
         end = self._ends[peer]
         end.failure = end.failure or reason
 
     def has_offered(self, peer: PeerId) -> bool:
-        return self._ends[peer].offered
+        """Whether the partner has told us that its vector is ready."""
+        return self._ends[peer].has_offered
 
     def has(self, peer: PeerId) -> bool:
-        return self._ends[peer].have
+        """Whether we have the partner's vector."""
+        return self._ends[peer].has_arrived
 
     def is_arriving(self, peer: PeerId) -> bool:
-        return self._ends[peer].asked
+        """Whether we are fetching the partner's vector."""
+        return self._ends[peer].is_fetching
 
     def waiting_for(self) -> Sequence[PeerId]:
-        """Partners with whom it is not settled whether the exchange counts."""
+        """Returns the partners whose exchanges are neither whole nor void yet."""
         return [peer for peer, end in self._ends.items() if end.stage in ("open", "half")]
 
     def whole(self) -> Row:
         """Returns the row of the completed exchanges."""
-        counted = {p: end.weight for p, end in self._ends.items() if end.stage == "whole"}
+        counted = {peer: end.weight for peer, end in self._ends.items() if end.stage == "whole"}
         return Row(1.0 - sum(counted.values()), counted)
 
     def failures(self) -> dict[PeerId, str]:
+        """Returns the reason for each void exchange."""
         return {peer: end.failure for peer, end in self._ends.items() if end.failure}

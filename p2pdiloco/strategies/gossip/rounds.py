@@ -1,24 +1,26 @@
 """The rounds of gossip: a node mixes with partners, and takes its own outer step.
 
-Factored Gossip DiLoCo (arXiv 2606.22768), per fragment:
+This is Factored Gossip DiLoCo (arXiv 2606.22768). Each fragment has rounds of its own, which pass
+through these stages:
 
-    TRAINING    partners swap their starts of the round (Mix1) behind H inner steps
-    CUTTING     where there is a Mix2, the learner stands still, and hands out its outer gradient
-    MIXING      partners swap outer gradients, until all have or the wait is over
-    FINISHING   the outer step is made; the learner resumes from there with the next round
+    TRAINING    partners swap their parameters of the round's start (Mix1) during H inner steps
+    CUTTING     the learner stops, and its outer gradient is encoded
+    MIXING      partners swap outer gradients (Mix2), until all have arrived or the wait is over
+    FINISHING   the node takes its outer step, and the learner starts the next round from the result
 
-`Head.version` is a fragment's round. A round ends when the median learner has done H steps in it,
-and a node behind the median jumps ahead. Partners follow from the membership (`topology.py`), and
-an exchange counts only if both ends complete it (`pair_exchange.py`). The paper waits for a late
-Mix1; we keep training until it is settled, which lengthens the round.
+A round without a Mix2 goes from TRAINING straight to FINISHING.
 
-Mix2 waits for its whole group, for at most half a period (a whole one for a vector in transit).
-With `factored` it waits for K outer gradients, ours included, and then for the grace window. A late
-partner counts as the identity at both ends; the paper does not treat that case. Mix2 cannot be a
-quorum merge, because a record vouches for a state, and here every node's state differs.
+A fragment's version is the number of its round. A round ends when the median learner has taken H
+steps in it, and a node that is behind the median skips ahead. The partners follow from the list of
+members (`topology.py`), and an exchange counts only if both ends complete it (`pair_exchange.py`).
+In the paper, a learner waits for a late Mix1. Ours keeps training, which lengthens the round.
 
-In an adaptive run H, the density and the rounds that have a Mix2 follow `planning/gossip.py`. Its
-last round waits for nobody, since `last_mix.py` follows.
+Mix2 waits for all of its partners, but for at most half a period, or a whole period for a vector in
+transit. With `factored`, it waits for K outer gradients, including our own, and then only for the
+grace window. Both ends leave out an exchange that is late. The paper does not treat that case.
+
+In an adaptive run, `planning/gossip.py` chooses H, the densities, and the rounds that have a Mix2.
+The last round of such a run waits for nobody, because `last_mix.py` follows it.
 """
 
 import statistics
@@ -44,20 +46,22 @@ from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.transfer import LEAP_MAX, GossipFetcher
 
 OWN_PACE = 2
-"""A round ends regardless of the others once we have done this many times H steps, and the median
-learner has had time for as many. Stalled peers cannot block us, and a fast node cannot run away."""
+"""A node ends a round without the others once it has taken this many times H steps, and the median
+learner has had time for as many. The first condition keeps stalled members from blocking it, and
+the second keeps a fast node from running ahead."""
 PATIENCE_S = 20.0
-"""A partner that does not confirm our vector in a due round times out after this, or after three
-times the transfer time of its own vector if that is longer."""
+"""Once a round is due, a partner has this long to confirm that it has our vector. It gets three
+times the transfer time of its own vector instead, if that is longer."""
 BLOCKED_MIN_S = 2.0
-"""The minimum timeout of Mix2 is two heartbeats; it doubles for a vector in transit."""
+"""The shortest timeout of Mix2, which is two heartbeats. A vector in transit gets twice as long."""
 LAST_WORD_S = 1.5
-"""A partner whose outer gradient we have gets this long beyond the grace window to confirm, as it
-may already count the exchange. That covers one repeat by heartbeat, up to about 30 members."""
+"""If we have a partner's outer gradient, we wait this long beyond the grace window for its
+confirmation, because it may already count the exchange. In a swarm of up to about 30 members, that
+is enough for the next heartbeat to repeat a lost report."""
 MIX2_PATIENCE = 2
-"""The grace window of an adaptive run is a step, and this many times what Mix2 should take."""
+"""In an adaptive run, the grace window is one step plus this many times the planned wait."""
 LAST_ROUND_S = 60.0
-"""At the end of the run, steps that no round has taken in by then are given up."""
+"""Steps that are in no finished round this long after the end of the run are given up."""
 
 
 class GossipStage(Enum):
@@ -69,20 +73,34 @@ class GossipStage(Enum):
 
 @dataclass(slots=True)
 class GossipRound:
-    """A round of one fragment. `next_version` is the round that follows, once it is FINISHING."""
+    """A round of one fragment."""
 
     round: int
     starts: PairExchanges
+    """The exchanges of Mix1."""
     stage: GossipStage = GossipStage.TRAINING
     outers: PairExchanges | None = None
+    """The exchanges of Mix2, once it has begun."""
     due_since: float | None = None
+    """The time at which the round was first ready to end."""
     cut_at: float = 0.0
+    """The time at which the wait for Mix2 began."""
     grace_until: float | None = None
+    """The end of the grace window, once Mix2 has its quorum."""
     closed_at: float = 0.0
+    """The time at which the round became FINISHING."""
     next_version: int = 0
+    """The number of the round that follows. It is set when this one becomes FINISHING."""
 
     def links(self, part: str) -> PairExchanges | None:
+        """Returns the exchanges of Mix1 for the part "start", and otherwise those of Mix2."""
         return self.starts if part == "start" else self.outers
+
+    def resume_training(self) -> None:
+        """Returns to the stage TRAINING, and forgets any Mix2 that has begun."""
+        self.stage = GossipStage.TRAINING
+        self.outers = None
+        self.grace_until = None
 
 
 class Gossiper:
@@ -103,7 +121,7 @@ class Gossiper:
 
     @property
     def has_last_work(self) -> bool:
-        """At the end of the run: whether a round has yet to take in steps of ours."""
+        """Whether, at the end of the run, some of our steps are not in a finished round yet."""
         node = self.node
         if node.standstill.is_stalled:
             return False
@@ -112,20 +130,19 @@ class Gossiper:
 
     @property
     def partners(self) -> list[PeerId]:
-        """The peers with which we are exchanging starts."""
+        """Our partners in the Mix1 of all current rounds."""
         open_rounds = [round_ for round_ in self.rounds if round_]
         return sorted({peer for round_ in open_rounds for peer in round_.starts.partners})
 
     @property
     def deadline(self) -> float | None:
-        """When the next grace window ends."""
-        limits = (
-            self._limit(round_, peer)
-            for register, round_ in zip(self.node.registers, self.rounds, strict=True)
-            if round_ and round_.stage is GossipStage.MIXING and has_valid_state(register)
-            if round_.outers and round_.grace_until is not None
-            for peer in round_.outers.waiting_for()
-        )
+        """The time at which the next grace window ends."""
+        limits: list[float] = []
+        for register, round_ in zip(self.node.registers, self.rounds, strict=True):
+            if not (round_ and round_.stage is GossipStage.MIXING and has_valid_state(register)):
+                continue
+            if round_.outers and round_.grace_until is not None:
+                limits += [self._limit(round_, peer) for peer in round_.outers.waiting_for()]
         return min(limits, default=None)
 
     # ---------------------------------------------------------------- getting a state
@@ -151,29 +168,35 @@ class Gossiper:
     def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
         """Updates one exchange from the partner's report, and returns any answer."""
         self.node.check_fragment(told.fragment)
-        round_, before = self.rounds[told.fragment], self._before[told.fragment]
+        round_ = self.rounds[told.fragment]
         if round_ is None or told.round > round_.round:
             return []
         links = round_.links(told.part) if told.round == round_.round else None
-        if not self.node.cooled_down(sender):  # it must not wait for us
+        if not self.node.cooled_down(sender):
+            # We do not mix with a banned peer. We tell it so, or it would wait for us.
             if links and sender in links.partners:
                 links.give_up(sender, "it is banned for invalid data")
             return [] if told.stage == "void" else [told._replace(stage="void")]
         if links and sender in links.partners:
-            answer = links.heard(sender, told)
+            needs_reply = links.heard(sender, told)
             self._fetch(links, sender)
-            return [links.link(sender)] if answer else []
+            return [links.link(sender)] if needs_reply else []
         if told.round == round_.round or told.stage in ("whole", "void"):
             return []
-        old = before.links(told.part) if before and before.round == told.round else None
-        counted = old is not None and sender in old.whole().partners
-        return [told._replace(stage="whole" if counted else "void")]
+        return [told._replace(stage="whole" if self._was_counted(sender, told) else "void")]
+
+    def _was_counted(self, sender: PeerId, told: Link) -> bool:
+        """Whether we counted this exchange of an earlier round. Only the last one is remembered."""
+        before = self._before[told.fragment]
+        links = before.links(told.part) if before and before.round == told.round else None
+        return links is not None and sender in links.whole().partners
 
     def _fetch(self, links: PairExchanges, peer: PeerId) -> None:
-        """Fetches a partner's vector; an outer gradient can be stored only once ours is ready."""
+        """Fetches a partner's vector if it is ready. In Mix2, ours must be ready too, because the
+        partner's is stored beside it."""
         round_ = self.rounds[links.mix.fragment]
-        early = links.mix.part == "outer" and round_ and round_.stage is GossipStage.CUTTING
-        if links.wants(peer) and self.node.may_ask(peer) and not early:
+        is_early = links.mix.part == "outer" and round_ and round_.stage is GossipStage.CUTTING
+        if links.wants(peer) and self.node.may_ask(peer) and not is_early:
             links.ask(peer)
             self.node.do(FetchMix(links.mix, peer))
 
@@ -197,14 +220,16 @@ class Gossiper:
                 raise AssertionError(f"{event} in a run that always gossips")
 
     def _fetched(self, event: events.MixFetched) -> None:
-        if links := self._links_of(event.mix):
+        links = self._links_of(event.mix)
+        if links:
             links.fetched(event.peer, self.node.now)
             self._tell(event.peer, [links.link(event.peer)])
 
     def _failed(self, event: events.MixFailed) -> None:
         if event.hostile:
             self.node.refuse(event.reason, event.peer)
-        if links := self._links_of(event.mix):
+        links = self._links_of(event.mix)
+        if links:
             links.failed(event.peer, sentence(event.reason), event.hostile)
 
     def _links_of(self, mix: MixId) -> PairExchanges | None:
@@ -214,14 +239,13 @@ class Gossiper:
 
     def beat(self) -> None:
         """Repeats the state of each open exchange to its partner, once per heartbeat."""
-        told: dict[PeerId, list[Link]] = {}
-        for round_ in self.rounds:
-            for links in (round_.starts, round_.outers) if round_ else ():
-                for peer in links.waiting_for() if links else ():
-                    assert links
-                    told.setdefault(peer, []).append(links.link(peer))
-        for peer, links_to in sorted(told.items()):
-            self._tell(peer, links_to)
+        reports: dict[PeerId, list[Link]] = {}
+        for round_ in filter(None, self.rounds):
+            for links in filter(None, (round_.starts, round_.outers)):
+                for peer in links.waiting_for():
+                    reports.setdefault(peer, []).append(links.link(peer))
+        for peer in sorted(reports):
+            self._tell(peer, reports[peer])
 
     # ---------------------------------------------------------------- rounds
 
@@ -242,7 +266,9 @@ class Gossiper:
         match round_.stage:
             case GossipStage.TRAINING if self.plan.sizes and self.node.is_ending:
                 self._end_last(register, round_)
-            case GossipStage.TRAINING if self._is_due(register, round_):
+            case GossipStage.TRAINING if self._is_due(register):
+                if round_.due_since is None:
+                    round_.due_since = self.node.now
                 self._time_out_partners(round_)
                 if not round_.starts.waiting_for():
                     self._end(register, round_)
@@ -260,12 +286,14 @@ class Gossiper:
         return round_.stage is GossipStage.TRAINING and not round_.starts.partners
 
     def _begin(self, register: FragmentProgress, unpartnered: GossipRound | None) -> GossipRound:
+        """Begins a round, or looks for partners again in an `unpartnered` one."""
         node = self.node
         mix = MixId(register.index, register.version, "start")
         row = self._row(self.plan.mix1, register.version)
         links = PairExchanges(mix, row, node.now)
         round_ = unpartnered or GossipRound(register.version, links)
-        round_.starts, self.rounds[register.index] = links, round_
+        round_.starts = links
+        self.rounds[register.index] = round_
         if links.partners or unpartnered is None:
             node.do(OpenMix(mix, links.partners, node.plan.density if node.plan else None))
         for peer in links.partners:
@@ -279,49 +307,48 @@ class Gossiper:
             return ALONE
         return topology(node.me, [node.me, *members], round_number, self.plan.seed)
 
-    def _is_due(self, register: FragmentProgress, round_: GossipRound) -> bool:
-        """Whether the median learner has done its part of the round, or most others are in a later
-        one. If just half of them are, which may be one false claim, we do half of our part
-        first."""
-        node, p = self.node, register.index
-        mine, due = node.local_steps(register), node.window(register).opens
-        if not mine or node.settling or node.standstill.is_stalled or not node.learner_alive:
+    def _is_due(self, register: FragmentProgress) -> bool:
+        """Whether the fragment's round should end as soon as its Mix1 is settled."""
+        node = self.node
+        own_steps = node.local_steps(register)
+        if not own_steps or node.settling or node.standstill.is_stalled or not node.learner_alive:
             return False
-        done, ahead = [mine >= due or node.learner.is_resting], [False]
-        for member, heartbeat in node.membership.ready(node.now):
-            if heartbeat.step_s > 0 and node.cooled_down(member.peer):
-                head = heartbeat.heads[p]
-                is_done = heartbeat.local_steps[p] >= due or heartbeat.is_resting
-                same = head.version == register.version and is_done
-                ahead.append(head.version > register.version)
-                done.append(ahead[-1] or same)
-        num_ahead, num_others = ahead.count(True), len(ahead) - 1
-        is_left = 2 * num_ahead > num_others
-        is_left |= num_ahead > 0 and 2 * num_ahead == num_others and 2 * mine >= due
-        is_median = done.count(False) <= (len(done) - 1) // 2
-        is_due = is_left or is_median or self._is_past_own_pace(mine, due) or self._all_stopped()
-        if is_due and round_.due_since is None:
-            round_.due_since = node.now
-        return is_due
+        due_steps = node.window(register).opens
+        others = [
+            heartbeat
+            for member, heartbeat in node.membership.ready(node.now)
+            if heartbeat.step_s > 0 and node.cooled_down(member.peer)
+        ]
+        is_done = own_steps >= due_steps or node.learner.is_resting
+        return (
+            _is_left_behind(register, others, is_half_done=2 * own_steps >= due_steps)
+            or _is_median_done(register, others, due_steps, is_done)
+            or self._is_past_own_pace(own_steps, due_steps)
+            or self._all_stopped()
+        )
 
     def _all_stopped(self) -> bool:
-        """Whether every member could take part in a last round, or has had the time to."""
+        """Whether the run has ended, and every member has noticed that or has had time to."""
         node = self.node
         if node.end.since is None:
             return False
         is_late = node.now > node.end.since + PATIENCE_S
-        return is_late or all(h.is_ending for _, h in node.membership.ready(node.now))
+        return is_late or all(heard.is_ending for _, heard in node.membership.ready(node.now))
 
-    def _is_past_own_pace(self, mine: int, due: int) -> bool:
-        node, most = self.node, OWN_PACE * due
-        return mine >= most and mine * node.step_s >= most * node.swarm_step_s()
+    def _is_past_own_pace(self, own_steps: int, due_steps: int) -> bool:
+        """Whether we have trained for so long that we end the round alone (see `OWN_PACE`)."""
+        most_steps = OWN_PACE * due_steps
+        trained_s = own_steps * self.node.step_s
+        return own_steps >= most_steps and trained_s >= most_steps * self.node.swarm_step_s()
 
     def _time_out_partners(self, round_: GossipRound) -> None:
-        """Gives up partners that have not begun a due round; a vector in transit is awaited."""
-        node, links = self.node, round_.starts
+        """Gives up on late partners of a due round's Mix1. A vector in transit is awaited."""
+        node = self.node
+        links = round_.starts
         assert round_.due_since is not None
         timeout_s = max(PATIENCE_S, 3 * (links.arrived - links.begun))
-        # An adaptive round is so short that a partner which is a step behind would miss it.
+        # Adaptive rounds are so short that a partner which is one step behind may not have begun
+        # this one yet. It gets one more period.
         awaits_start = node.plan is not None and node.now < round_.due_since + node.plan.period_s
         for peer in links.waiting_for():
             if not node.is_alive(peer):
@@ -333,11 +360,14 @@ class Gossiper:
                 links.give_up(peer, "it did not say in time that it has ours")
 
     def _is_idle(self, peer: PeerId) -> bool:
+        """Whether the peer reports that its learner takes no steps."""
         heartbeat = self.node.membership.members[peer].heartbeat
         return heartbeat is not None and not heartbeat.step_s
 
     def _time_out_mix2(self, round_: GossipRound) -> None:
-        node, links = self.node, round_.outers
+        """Gives up on partners of Mix2 that are gone, idle or late."""
+        node = self.node
+        links = round_.outers
         assert links
         half_period_s = node.times.inner_steps * node.swarm_step_s() / 2
         timeout_s = max(BLOCKED_MIN_S, half_period_s, self._planned_grace_s())
@@ -356,7 +386,9 @@ class Gossiper:
             self._enforce_grace_window(round_, links)
 
     def _enforce_grace_window(self, round_: GossipRound, links: PairExchanges) -> None:
-        node, times = self.node, self.node.config.times
+        """Opens the grace window when Mix2 has its quorum, and gives up on those who miss it."""
+        node = self.node
+        times = node.config.times
         if round_.grace_until is None and len(links.whole().partners) + 1 >= times.quorum:
             quorum_s = node.now - round_.cut_at
             node.clocks.quorum_s.add(quorum_s)
@@ -370,22 +402,25 @@ class Gossiper:
                 self._tell(peer, [links.link(peer)])
 
     def _planned_grace_s(self) -> float:
+        """Returns the grace window of an adaptive run, or 0 if the rounds are fixed."""
         plan = self.node.plan
         return plan.pace_s + MIX2_PATIENCE * plan.mix2_s if isinstance(plan, MixPlan) else 0.0
 
     @staticmethod
     def _limit(round_: GossipRound, peer: PeerId) -> float:
-        """Returns until when this partner is waited for, once there is a quorum."""
+        """Returns the time until which we wait for this partner, once Mix2 has its quorum."""
         assert round_.outers and round_.grace_until is not None
         return round_.grace_until + (LAST_WORD_S if round_.outers.has(peer) else 0.0)
 
     def _end(self, register: FragmentProgress, round_: GossipRound) -> None:
+        """Ends the training of a round: begins its Mix2, or finishes it if it has none."""
         node = self.node
         row = self._mix2_row(register, round_)
         if not row.partners:
             self._finish(register, round_)
             return
-        round_.stage, round_.cut_at = GossipStage.CUTTING, node.now
+        round_.stage = GossipStage.CUTTING
+        round_.cut_at = node.now
         mix = MixId(register.index, round_.round, "outer")
         round_.outers = PairExchanges(mix, row, node.now)
         density = node.plan.mix2_density if isinstance(node.plan, MixPlan) else None
@@ -409,7 +444,8 @@ class Gossiper:
         return amendment_of(orders.amendment_for(version) if orders else None).outer_learning_rate
 
     def _end_last(self, register: FragmentProgress, round_: GossipRound) -> None:
-        """Takes the learner's steps into our state as they are, for the last mix to average."""
+        """Ends the run's last round at once. With an outer rate of 1, the learner's steps enter our
+        state unscaled, and the last mix then averages them."""
         node = self.node
         if node.local_steps(register) and node.learner_alive:
             for peer in round_.starts.waiting_for():
@@ -419,10 +455,12 @@ class Gossiper:
             self._finish(register, round_, rate=1.0)
 
     def _cut(self, event: events.RoundCut) -> None:
+        """Offers our outer gradient to the partners of Mix2, now that it is encoded."""
         round_ = self.rounds[event.fragment]
         if round_ and round_.round == event.round and round_.stage is GossipStage.CUTTING:
             assert round_.outers
-            round_.stage, round_.cut_at = GossipStage.MIXING, self.node.now
+            round_.stage = GossipStage.MIXING
+            round_.cut_at = self.node.now
             for peer in round_.outers.partners:
                 self._tell(peer, [round_.outers.link(peer)])
                 self._fetch(round_.outers, peer)
@@ -430,25 +468,41 @@ class Gossiper:
     def _finish(
         self, register: FragmentProgress, round_: GossipRound, rate: float | None = None
     ) -> None:
-        round_.stage, round_.next_version = GossipStage.FINISHING, self._next_version(register)
+        """Asks for the outer step with the exchanges that count. `rate` overrides the run's."""
+        round_.stage = GossipStage.FINISHING
+        round_.next_version = self._next_version(register)
         round_.closed_at = self.node.now
-        rows = round_.starts.whole(), round_.outers.whole() if round_.outers else None
-        rate = rate or self._amended_rate(round_.next_version)
-        self.node.do(FinishRound(register.index, round_.round, round_.next_version, *rows, rate))
+        action = FinishRound(
+            fragment=register.index,
+            round=round_.round,
+            version=round_.next_version,
+            starts=round_.starts.whole(),
+            outers=round_.outers.whole() if round_.outers else None,
+            outer_learning_rate=rate or self._amended_rate(round_.next_version),
+        )
+        self.node.do(action)
 
     def _next_version(self, register: FragmentProgress) -> int:
         """Returns the next round, or that of the median member if we are behind."""
-        node, p = self.node, register.index
-        ready = node.membership.ready(node.now)
-        heads = [h.heads[p].version for m, h in ready if node.cooled_down(m.peer)]
-        median = statistics.median_high([register.version + 1, *heads])
+        node = self.node
+        their_rounds = [
+            heartbeat.heads[register.index].version
+            for member, heartbeat in node.membership.ready(node.now)
+            if node.cooled_down(member.peer)
+        ]
+        median = statistics.median_high([register.version + 1, *their_rounds])
         return max(register.version + 1, min(median, register.version + LEAP_MAX))
 
     # ---------------------------------------------------------------- how rounds end
 
     def installed(self, event: events.FragmentInstalled) -> None:
-        """Books the learner's tokens when it begins the next round, or receives a state anew."""
-        node, register = self.node, self.node.registers[event.fragment]
+        """Updates the ledger when the learner has received a new state.
+
+        If that state is the result of our round, it contains the learner's pending tokens. Any
+        other state overwrites them, and they are lost.
+        """
+        node = self.node
+        register = node.registers[event.fragment]
         pending = node.ledger.pending[register.index]
         assert event.tokens == pending, f"the learner counted {event.tokens} tokens, we {pending}"
         round_ = self.rounds[register.index]
@@ -461,73 +515,79 @@ class Gossiper:
                 node.clocks.sync_s.add(node.now - finishing.closed_at)
         else:
             lose_pending(node, register.index, register.installed, NOT_ASKED)
-        register.installed, register.steps = event.version, 0
+        register.installed = event.version
+        register.steps = 0
 
     def _share(self, round_: GossipRound) -> None:
-        """Counts as merged the tokens that a partner now has: those of earlier rounds with our
-        start, and those of this one with our outer gradient."""
-        p, ledger = round_.starts.mix.fragment, self.node.ledger
+        """Counts the tokens that have reached a partner as merged. Mix1 has passed on those of
+        earlier rounds, and a Mix2 also those of this round."""
+        fragment = round_.starts.mix.fragment
         if round_.outers and round_.outers.whole().partners:
-            ledger.share(p, round_.next_version)
+            self.node.ledger.share(fragment, round_.next_version)
         elif round_.starts.whole().partners:
-            ledger.share(p, round_.round)
+            self.node.ledger.share(fragment, round_.round)
 
     def _finished(self, event: events.RoundFinished) -> None:
-        node, register = self.node, self.node.registers[event.fragment]
+        """Records the state that the outer step has produced, and the outcome of its round."""
+        node = self.node
+        register = node.registers[event.fragment]
         round_ = self.rounds[register.index]
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version
         if register.installed == event.version:
             register.handed = event.state_digest
         if round_ is None or round_.next_version != event.version:
-            # a damaged state was replaced meanwhile; what we hold now is this one all the same
-            register.handed, self.rounds[register.index] = None, None
+            # A damaged state was replaced while the outer step ran. The step's result is now our
+            # state all the same, so the learner must get it.
+            register.handed = None
+            self.rounds[register.index] = None
             hand_over(node, register)
             return
-        self._before[register.index], self.rounds[register.index] = round_, None
+        self._before[register.index] = round_
+        self.rounds[register.index] = None
         self._share(round_)
         outcome = self._outcome(round_)
-        node.merges += outcome.outcome == "mixed"
+        if outcome.outcome == "mixed":
+            node.merges += 1
         node.rounds.append(outcome)
         node.note(f"fragment {register.index}, round {round_.round}: {outcome.reason}")
         hand_over(node, register)
 
     def learner_stopped(self) -> None:
-        """Returns the rounds whose outer gradients died with the learner to training."""
+        """Cancels every Mix2 under way, because its outer gradient came from the dead learner."""
         for round_ in self.rounds:
             if round_ and round_.stage in (GossipStage.CUTTING, GossipStage.MIXING):
-                round_.stage, round_.outers, round_.grace_until = GossipStage.TRAINING, None, None
+                round_.resume_training()
 
     def _unfinished(self, event: events.RoundUnfinished) -> None:
         """Restarts a round from its start, after the learner died or its values were invalid."""
-        node, register = self.node, self.node.registers[event.fragment]
+        node = self.node
+        register = node.registers[event.fragment]
         round_ = self.rounds[register.index]
         if not round_ or round_.round != event.round or round_.stage is GossipStage.TRAINING:
             return
         node.note(f"fragment {register.index}, round {round_.round}: {sentence(event.reason)}")
         node.ledger.lose_carried(register.index, register.version, sentence(event.reason))
-        round_.stage, round_.outers, round_.grace_until = GossipStage.TRAINING, None, None
+        round_.resume_training()
         register.handed = None
         hand_over(node, register)
 
     def _outcome(self, round_: GossipRound) -> RoundOutcome:
-        node, links = self.node, round_.starts
-        counted = links.whole().partners
-        blocked = _describe_mix2(round_.outers) if round_.outers else ""
-        outers = round_.outers.whole().partners if round_.outers else {}
-        others = {*counted, *outers}
-        missing = "; ".join(f"{short_id(p)}: {why}" for p, why in sorted(links.failures().items()))
-        reason = f"mixed with {len(counted)} of {len(links.partners)} partners{blocked}"
+        """Describes a finished round for the log and the status page."""
+        node = self.node
+        others = set(round_.starts.whole().partners)
+        if round_.outers:
+            others.update(round_.outers.whole().partners)
         assert round_.due_since is not None
         return RoundOutcome(
-            fragment=links.mix.fragment,
+            fragment=round_.starts.mix.fragment,
             version=round_.next_version,
             term=0,
             attempt=0,
             synchronizer=node.me,
             contributors=tuple(sorted([node.me, *others])),
             outcome="mixed" if others else "alone",
-            reason=sentence(f"{reason}; {missing}" if missing else reason),
+            reason=sentence(_describe_mixes(round_)),
             at=node.now,
             duration_s=node.now - round_.due_since,
         )
@@ -538,8 +598,49 @@ def has_valid_state(register: FragmentProgress) -> bool:
     return register.chain is not None and not (register.busy or register.distrusted)
 
 
-def _describe_mix2(outers: PairExchanges) -> str:
-    """Describes the outcome of Mix2."""
-    missing = "; ".join(f"{short_id(p)}: {why}" for p, why in sorted(outers.failures().items()))
-    told = f", then {len(outers.whole().partners)} of {len(outers.partners)}"
-    return f"{told} ({missing})" if missing else told
+def _is_left_behind(
+    register: FragmentProgress, others: Sequence[Heartbeat], is_half_done: bool
+) -> bool:
+    """Whether most other learners are in a later round than ours.
+
+    If exactly half of them are, that may be one member's false claim. We then follow only once we
+    have taken half of the round's steps.
+    """
+    num_ahead = sum(other.heads[register.index].version > register.version for other in others)
+    if 2 * num_ahead == len(others):
+        return num_ahead > 0 and is_half_done
+    return 2 * num_ahead > len(others)
+
+
+def _is_median_done(
+    register: FragmentProgress, others: Sequence[Heartbeat], due_steps: int, is_own_done: bool
+) -> bool:
+    """Whether more than half of the learners, including ours, have done their part of the round."""
+    num_done = int(is_own_done)
+    for other in others:
+        their_round = other.heads[register.index].version
+        has_steps = other.local_steps[register.index] >= due_steps or other.is_resting
+        if their_round > register.version or (their_round == register.version and has_steps):
+            num_done += 1
+    return 2 * num_done > len(others) + 1
+
+
+def _describe_mixes(round_: GossipRound) -> str:
+    """Says how many exchanges of the round have counted, and why the others have not."""
+    text = f"mixed with {_describe_count(round_.starts)} partners"
+    if round_.outers:
+        text += f", then {_describe_count(round_.outers)}"
+        if round_.outers.failures():
+            text += f" ({_describe_failures(round_.outers)})"
+    if round_.starts.failures():
+        text += f"; {_describe_failures(round_.starts)}"
+    return text
+
+
+def _describe_count(links: PairExchanges) -> str:
+    return f"{len(links.whole().partners)} of {len(links.partners)}"
+
+
+def _describe_failures(links: PairExchanges) -> str:
+    failures = sorted(links.failures().items())
+    return "; ".join(f"{short_id(peer)}: {reason}" for peer, reason in failures)
