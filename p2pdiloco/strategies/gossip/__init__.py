@@ -1,5 +1,6 @@
-"""Mixing with partners: Factored Gossip DiLoCo (arXiv 2606.22768).
+"""Gossip: each node mixes with a few partners, as in Factored Gossip DiLoCo (arXiv 2606.22768).
 
-`topology.py` gives the partners and weights of each round. `rounds.py` runs a round, whose
-exchanges are in `pair_exchange.py`. `last_mix.py` and `adoption.py` end a run with one model.
+Read `rounds.py` first, which runs a round. `topology.py` chooses the round's partners and their
+weights, and `pair_exchange.py` tracks the exchange with each of them. `last_mix.py` and
+`adoption.py` end a run with one model. `strategy.py` connects all of these to the node.
 """

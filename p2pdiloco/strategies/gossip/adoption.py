@@ -1,8 +1,9 @@
-"""Adopts another member's state, since gossip leaves each with its own.
+"""Decides when a node replaces its state by another member's.
 
-At the end of the run each member finishes its round, and all then adopt the same model: the sealed
-one, else one that is confirmed, else the one with the most rounds. Until then an observer copies
-some member's state from time to time.
+Gossip leaves each member with a state of its own. At the end of the run each member finishes its
+round, and all then adopt the same model. They prefer the one that the bootstrap peer has sealed,
+then one that is confirmed, and then the one with the most rounds. Until the end, the bootstrap peer
+copies some member's state from time to time.
 """
 
 from collections.abc import Sequence
@@ -16,35 +17,43 @@ from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
 FOLLOW_ROUNDS = 32
-"""The rounds by which an observer may lag. Its copies then add a quarter of one member's Mix1."""
+"""The bootstrap peer copies a member's state once it is this many rounds behind. These copies add a
+quarter to the traffic of one member's Mix1."""
 SPARSE_FOLLOW_ROUNDS = 256
-"""The lag for adaptive rounds with sparse differences, which are smaller and more frequent."""
+"""The same for adaptive rounds with sparse differences, which are smaller and more frequent."""
 
 
 class Adoption:
+    """Looks for a model that should replace this node's, and has `fetcher` ask for it."""
+
     def __init__(self, node: CoreState, fetcher: StateFetcher) -> None:
-        self.node, self._fetcher = node, fetcher
+        self.node = node
+        self._fetcher = fetcher
         self.is_open = False
-        """Whether the last round is over, so that a better final model replaces ours."""
+        """Whether our last round is over, so that a better final model may replace ours."""
 
     def better_model(self) -> tuple[Sequence[Head], list[PeerId]] | None:
-        """Returns the best final model and its holders, unless that is ours."""
+        """Returns the best final model and the members that hold it, or None to keep ours."""
         node = self.node
         offers = {
             member.peer: (heartbeat.is_confirmed, rank_of(heartbeat.heads), heartbeat.heads)
             for member, heartbeat in node.membership.recent_heartbeats(node.now)
-            if heartbeat.is_drained and node.may_follow(member.peer)
-            if node.unhelpful.count(member.peer) < UNBELIEVED_AFTER or node.may_ask(member.peer)
+            if heartbeat.is_drained and self._believes(member.peer)
         }
         ours = (node.is_confirmed, rank_of(node.heads), node.heads)
         best = max(offers.values(), default=ours)
-        if best[2] == node.heads or (best < ours and not node.end.sealed_by):
+        _, _, best_heads = best
+        if best_heads == node.heads or (best < ours and not node.end.sealed_by):
             return None
-        return best[2], [peer for peer, offer in offers.items() if offer[2] == best[2]]
+        holders = [peer for peer, (_, _, heads) in offers.items() if heads == best_heads]
+        return best_heads, holders
 
     def beat(self) -> None:
+        """Asks for a better final model, once per heartbeat. When all members hold the same model,
+        our tokens in it count as merged."""
         node = self.node
-        if self.is_open and (better := self.better_model()):
+        better = self.better_model() if self.is_open else None
+        if better:
             heads, holders = better
             for register, ours, theirs in zip(node.registers, node.heads, heads, strict=True):
                 if ours != theirs:
@@ -54,21 +63,42 @@ class Adoption:
                 node.ledger.share(register.index, register.version)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        node = self.node
-        if node.config.is_observer and not node.is_ending:
-            lag = SPARSE_FOLLOW_ROUNDS if node.plan and node.plan.density else FOLLOW_ROUNDS
-            for register, head in zip(node.registers, heartbeat.heads, strict=True):
-                if head.version >= register.version + lag:
-                    self._fetcher.ask(register, sender)
+        """On the bootstrap peer, asks the sender for each fragment whose copy is too old."""
+        if not self._follows_members:
+            return
+        plan = self.node.plan
+        lag_rounds = SPARSE_FOLLOW_ROUNDS if plan and plan.density else FOLLOW_ROUNDS
+        for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
+            if head.version >= register.version + lag_rounds:
+                self._fetcher.ask(register, sender)
 
     def wanted(
         self, register: FragmentProgress, offered: Sequence[SnapshotInfo]
     ) -> list[SnapshotInfo] | None:
-        """Returns the snapshots that may replace our valid state; None if it is to stay."""
-        node = self.node
-        if self.is_open and (better := self.better_model()):
-            head = better[0][register.index]
-            return [s for s in offered if (s.version, s.state_digest) == head[:2]]
-        if node.config.is_observer and not node.is_ending:
-            return [s for s in offered if s.version > register.version]
+        """Returns the offered snapshots that may replace our valid state, or None if we are not
+        looking for another state."""
+        better = self.better_model() if self.is_open else None
+        if better:
+            heads, _ = better
+            head = heads[register.index]
+            return [
+                snapshot
+                for snapshot in offered
+                if snapshot.version == head.version and snapshot.state_digest == head.digest
+            ]
+        if self._follows_members:
+            return [snapshot for snapshot in offered if snapshot.version > register.version]
         return None
+
+    @property
+    def _follows_members(self) -> bool:
+        """Whether this node is the bootstrap peer of a run that is still training."""
+        return self.node.config.is_observer and not self.node.is_ending
+
+    def _believes(self, peer: PeerId) -> bool:
+        """Whether the peer's offer counts. If it has often failed to deliver, the offer counts only
+        while we may ask it again."""
+        node = self.node
+        if not node.may_follow(peer):
+            return False
+        return node.unhelpful.count(peer) < UNBELIEVED_AFTER or node.may_ask(peer)

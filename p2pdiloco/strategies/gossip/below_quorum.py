@@ -1,15 +1,16 @@
 """Mixes the learners' values by gossip while the swarm is below its quorum.
 
-Nothing is committed below the quorum, and nothing is made up: anchors, momenta and lineage stay as
-they are, counters are kept, and every token stays pending. Only the learners' own values move
-towards each other, a fragment after each H steps, so that waiting members do not drift apart:
+No merge is committed below the quorum. Anchors, outer momenta, the lineage and the counters stay as
+they are, and every token stays pending. But the learners keep training, and would drift apart. So
+every H steps, pairs of learners move their own values of a fragment towards each other:
 
-    TAKING      a copy of the learner's values is taken; it steps on
-    SWAPPING    partners swap these copies
-    BLENDING    the learner adds the weighted differences to what it has by then
+    TAKING      the node copies its learner's values, and the learner keeps stepping
+    SWAPPING    the partners swap these copies
+    BLENDING    the learner adds the weighted difference of the copies to its current values
 
-When the quorum returns, contributions are made as usual from the blended values, so there is still
-one lineage. Partners must have the same anchor. A round takes its number from its initiator.
+Partners must have the same anchor. A round gets its number from the node that starts it. When the
+quorum returns, contributions are made as usual from the blended values, so there is still only one
+lineage.
 """
 
 from collections.abc import Sequence
@@ -27,10 +28,11 @@ from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.topology import PAIRS
 
 LOST_S = 10.0
-"""Gossip starts after this long without a quorum, which outlasts a member's restart."""
+"""Gossip starts after this long without a quorum. A member that merely restarts is back sooner."""
 ROUNDS_LEAP_MAX = 2**20
-"""The largest jump in rounds that is accepted. A restarted node counts from 0, but a swarm would
-take months to count this far, and larger jumps could exhaust the number range."""
+"""A node joins a partner's round only if that is fewer than this many rounds ahead. A restarted
+node counts from 0 and must catch up, but a swarm would take months to count this far. Without a
+limit, a false claim could make round numbers overflow."""
 
 
 class BlendStage(Enum):
@@ -41,6 +43,8 @@ class BlendStage(Enum):
 
 @dataclass(slots=True)
 class LocalRound:
+    """One fragment's round of blending."""
+
     links: PairExchanges
     stage: BlendStage = BlendStage.TAKING
 
@@ -52,19 +56,21 @@ class BelowQuorum:
         self.node = node
         self.active = False
         self._short_since: float | None = None
-        num = len(node.registers)
-        self.rounds: list[LocalRound | None] = [None] * num
+        """The time since which too few members have been present."""
+        num_fragments = len(node.registers)
+        self.rounds: list[LocalRound | None] = [None] * num_fragments
         self.mixed = 0
-        """Rounds that ended with a partner's values."""
-        self._next_round = [0] * num
-        self._mixed_at = [0] * num
-        """Steps since receipt when the fragment was mixed last."""
+        """The number of rounds in which a partner's values were blended in."""
+        self._next_round = [0] * num_fragments
+        self._mixed_at = [0] * num_fragments
+        """For each fragment, the value of `FragmentProgress.steps` when its last round began."""
 
     def beat(self) -> None:
         """Starts due rounds and repeats open exchanges, once per heartbeat."""
         self._update_active()
         for register in self.node.registers:
-            if round_ := self.rounds[register.index]:
+            round_ = self.rounds[register.index]
+            if round_:
                 self._time_out_partners(register, round_)
                 for peer in round_.links.waiting_for():
                     self._tell(peer, [round_.links.link(peer)], round_)
@@ -72,36 +78,46 @@ class BelowQuorum:
                 self._begin(register, self._next_round[register.index])
 
     def _update_active(self) -> None:
-        node, quorum = self.node, self.node.config.times.quorum
+        node = self.node
+        quorum = node.config.times.quorum
         if not (node.ready and node.lacks_quorum):
             self._short_since = None
         elif self._short_since is None:
             self._short_since = node.now
-        was, since = self.active, self._short_since
+        was_active = self.active
+        since = self._short_since
         self.active = since is not None and node.now >= since + LOST_S
-        if self.active and not was:
+        if self.active and not was_active:
             node.note(
                 f"fewer members than the quorum of {quorum}: nothing is merged; learners' values "
                 f"are mixed by gossip until more are back"
             )
-        elif was and not self.active:
+        elif was_active and not self.active:
             node.note("the quorum is back: merging again")
 
     def _is_due(self, register: FragmentProgress) -> bool:
-        node, p = self.node, register.index
-        here = node.learner_alive and register.installed == register.version
-        steps = register.steps - self._mixed_at[p]
-        return self.active and here and steps >= node.config.times.inner_steps
+        return self._can_mix(register) and self._has_done_period(register)
+
+    def _can_mix(self, register: FragmentProgress) -> bool:
+        """Whether gossip is active, and our learner is training from the fragment's anchor."""
+        return self.active and self.node.learner_alive and register.installed == register.version
+
+    def _has_done_period(self, register: FragmentProgress) -> bool:
+        """Whether the learner has taken H steps since the fragment's last round began."""
+        steps = register.steps - self._mixed_at[register.index]
+        return steps >= self.node.config.times.inner_steps
 
     def _begin(self, register: FragmentProgress, number: int) -> None:
-        node, p = self.node, register.index
-        members = [node.me, *(m for m in node.ready_peers if self._has_same_anchor(register, m))]
-        row = PAIRS(node.me, members, number, f"{node.config.run_id}/{p}")
-        self._next_round[p], self._mixed_at[p] = number + 1, register.steps
+        node = self.node
+        fragment = register.index
+        peers = [peer for peer in node.ready_peers if self._has_same_anchor(register, peer)]
+        row = PAIRS(node.me, [node.me, *peers], number, f"{node.config.run_id}/{fragment}")
+        self._next_round[fragment] = number + 1
+        self._mixed_at[fragment] = register.steps
         if row.partners:
-            links = PairExchanges(MixId(p, number, "local"), row, node.now)
-            self.rounds[p] = LocalRound(links)
-            node.do(TakeValues(p, number, register.version, links.partners))
+            links = PairExchanges(MixId(fragment, number, "local"), row, node.now)
+            self.rounds[fragment] = LocalRound(links)
+            node.do(TakeValues(fragment, number, register.version, links.partners))
 
     def _has_same_anchor(self, register: FragmentProgress, peer: PeerId) -> bool:
         member = self.node.membership.members.get(peer)
@@ -125,7 +141,8 @@ class BelowQuorum:
                 raise AssertionError(f"{event} in a run with synchronizers")
 
     def mixing(self, sender: PeerId, message: Mixing) -> None:
-        """Takes a partner's message. Raises PeerError for parts that only pure gossip has."""
+        """Answers a partner's reports. Raises PeerError if one is about a Mix1 or a Mix2, which
+        only the strategies `gossip` and `factored` have."""
         if any(told.part != "local" for told in message.links):
             raise PeerError("it sent a round of gossip, but this run has synchronizers")
         answers = [link for told in message.links for link in self._link(sender, told)]
@@ -133,28 +150,27 @@ class BelowQuorum:
             self.node.send(sender, Mixing(tuple(answers)))
 
     def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
-        """Returns the answer to a partner, if any. Raises PeerError for a fragment unknown here."""
+        """Records one report, and returns any reply. Raises PeerError for an unknown fragment."""
         self.node.check_fragment(told.fragment)
-        p = told.fragment
-        round_ = self.rounds[p]
+        round_ = self.rounds[told.fragment]
         if round_ is None and self._joins(sender, told):
-            self._begin(self.node.registers[p], told.round)
-            round_ = self.rounds[p]
+            self._begin(self.node.registers[told.fragment], told.round)
+            round_ = self.rounds[told.fragment]
         if round_ and round_.links.mix.round == told.round and sender in round_.links.partners:
-            answer = round_.links.heard(sender, told)
+            needs_reply = round_.links.heard(sender, told)
             self._fetch(round_, sender)
             self._advance(round_)
             is_ready = round_.stage is not BlendStage.TAKING
-            return [round_.links.link(sender)] if answer and is_ready else []
+            return [round_.links.link(sender)] if needs_reply and is_ready else []
         return [] if told.stage in ("whole", "void") else [told._replace(stage="void")]
 
     def _joins(self, sender: PeerId, told: Link) -> bool:
-        """Whether to begin the round that a partner is in: our own would come soon anyhow."""
-        register, first = self.node.registers[told.fragment], self._next_round[told.fragment]
-        near = first <= told.round < first + ROUNDS_LEAP_MAX
-        here = register.installed == register.version and self.node.learner_alive
+        """Whether to join the round that the sender has begun, instead of waiting for our own."""
+        register = self.node.registers[told.fragment]
+        next_round = self._next_round[told.fragment]
+        is_near = next_round <= told.round < next_round + ROUNDS_LEAP_MAX
         has_stepped = register.steps > self._mixed_at[told.fragment]
-        is_ready = self.active and near and here and has_stepped
+        is_ready = self._can_mix(register) and is_near and has_stepped
         return is_ready and self._has_same_anchor(register, sender)
 
     def _fetch(self, round_: LocalRound, peer: PeerId) -> None:
@@ -168,7 +184,8 @@ class BelowQuorum:
             self.node.send(peer, Mixing(tuple(links)))
 
     def _fetched(self, event: events.MixFetched) -> None:
-        if round_ := self._round_of(event.mix):
+        round_ = self._round_of(event.mix)
+        if round_:
             round_.links.fetched(event.peer, self.node.now)
             self._tell(event.peer, [round_.links.link(event.peer)], round_)
             self._advance(round_)
@@ -176,7 +193,8 @@ class BelowQuorum:
     def _failed(self, event: events.MixFailed) -> None:
         if event.hostile:
             self.node.refuse(event.reason, event.peer)
-        if round_ := self._round_of(event.mix):
+        round_ = self._round_of(event.mix)
+        if round_:
             round_.links.failed(event.peer, sentence(event.reason), event.hostile)
             self._advance(round_)
 
@@ -185,19 +203,20 @@ class BelowQuorum:
         return round_ if round_ and round_.links.mix == mix else None
 
     def _time_out_partners(self, register: FragmentProgress, round_: LocalRound) -> None:
-        """Gives up partners that are dead, or still silent when the next round is due."""
-        node, links = self.node, round_.links
-        steps = register.steps - self._mixed_at[register.index]
-        late = steps >= node.config.times.inner_steps
+        """Gives up on partners that are gone, or still silent when the next round is due."""
+        links = round_.links
+        is_late = self._has_done_period(register)
         for peer in links.waiting_for():
-            if not node.is_alive(peer) or (late and not links.is_arriving(peer)):
+            if not self.node.is_alive(peer) or (is_late and not links.is_arriving(peer)):
                 links.give_up(peer, "it did not come in time")
         self._advance(round_)
 
     def _advance(self, round_: LocalRound) -> None:
+        """Once all exchanges are settled, blends those that count, or drops the round."""
         if round_.stage is not BlendStage.SWAPPING or round_.links.waiting_for():
             return
-        mix, row = round_.links.mix, round_.links.whole()
+        mix = round_.links.mix
+        row = round_.links.whole()
         if row.partners:
             round_.stage = BlendStage.BLENDING
             self.node.do(BlendValues(mix.fragment, mix.round, row))
@@ -218,12 +237,15 @@ class BelowQuorum:
         round_ = self.rounds[event.fragment]
         if round_ and round_.links.mix.round == event.round:
             self.rounds[event.fragment] = None
-            self.mixed += isinstance(event, events.ValuesBlended)
+            if isinstance(event, events.ValuesBlended):
+                self.mixed += 1
 
     def installed(self, fragment: int) -> None:
         """Forgets the fragment's round, since the learner has received a new state."""
-        self.rounds[fragment], self._mixed_at[fragment] = None, 0
+        self.rounds[fragment] = None
+        self._mixed_at[fragment] = 0
 
     def learner_stopped(self) -> None:
-        for p in range(len(self.rounds)):
-            self.installed(p)
+        """Forgets all rounds, since the values that they were to blend are gone."""
+        for fragment in range(len(self.rounds)):
+            self.installed(fragment)

@@ -1,12 +1,12 @@
 """Ends an adaptive run of gossip with the mean of the members' models.
 
-After its last round each member swaps its whole state with all others, in groups of up to 16. All
-add the vectors as they were decoded, so members that complete the same exchanges hold the same
-bits. Where they do not, `adoption.py` settles on one result.
+After its last round each member swaps its whole state with all others, in groups of up to 16. Every
+member adds the vectors as they were decoded, including its own, so members that complete the same
+exchanges get the same bits. If they complete different ones, `adoption.py` chooses one result.
 
 Members end in different rounds. The exchange is therefore always round 0 of the part `local`, and
-its messages name the sender's round. The result is numbered after the latest of those, and one
-higher for each partner, so that the mean of the most members is the one that is adopted.
+each report names its sender's last round. The mean's version is the latest of those rounds, plus
+the number of partners. So the mean of the most members has the highest version, and is adopted.
 """
 
 from dataclasses import dataclass, field
@@ -27,19 +27,26 @@ from p2pdiloco.strategies.gossip.transfer import LEAP_MAX
 
 @dataclass(slots=True)
 class _Swap:
-    """The last mix of one fragment, from our state of `round`."""
+    """The last mix of one fragment."""
 
     round: int
+    """The round of the state that we offer."""
     links: PairExchanges
     rounds: dict[PeerId, int] = field(default_factory=dict)
+    """The round of the state that each partner offers."""
     is_open: bool = True
 
 
 class LastMix:
+    """Runs this node's part of the last mix, for all fragments."""
+
     def __init__(self, node: CoreState, sizes: MixSizes, seed: str) -> None:
-        self.node, self._sizes, self._seed = node, sizes, seed
+        self.node = node
+        self._sizes = sizes
+        self._seed = seed
         self._swaps: list[_Swap] | None = None
-        """The swaps: None before the last mix has begun, and empty if this node takes no part."""
+        """One swap per fragment. It is None before the last mix has begun, and empty if this node
+        takes no part."""
         self.averaging: set[int] = set()
         """The fragments whose mean is being computed."""
 
@@ -52,24 +59,30 @@ class LastMix:
         return bool(self.averaging) or any(swap.is_open for swap in self._swaps or ())
 
     def begin(self) -> None:
-        """Starts the last mix, unless the node has ended before, or has no valid, current state."""
-        node, self._swaps = self.node, []
-        is_settled = node.is_agreed or node.end.sealed_by or node.standstill.is_stalled
-        if is_settled or not node.ready or not all(map(has_valid_state, node.registers)):
+        """Starts the last mix. The node takes no part if the final model is already settled, if its
+        learner has stalled, or if it lacks a valid state."""
+        node = self.node
+        self._swaps = []
+        if node.is_agreed or node.end.sealed_by or node.standstill.is_stalled:
             return
-        row = Groups(self._sizes.group_max)(node.me, [node.me, *node.ready_peers], 0, self._seed)
-        for register in node.registers if row.partners else ():
+        if not node.ready or not all(map(has_valid_state, node.registers)):
+            return
+        topology = Groups(self._sizes.group_max)
+        row = topology(node.me, [node.me, *node.ready_peers], 0, self._seed)
+        if not row.partners:
+            return
+        for register in node.registers:
             links = PairExchanges(MixId(register.index, 0, "local"), row, node.now)
             self._swaps.append(_Swap(register.version, links))
             node.do(OpenMix(links.mix, links.partners))
         self._repeat()
 
     def abandon(self) -> None:
-        """Abandons the last mix, as the run resumes. A mean under way still takes effect."""
+        """Gives up the last mix because the run resumes. A mean being computed still applies."""
         self._swaps = None
 
     def heard(self, sender: PeerId, told: Link) -> None:
-        """Takes a partner's report. Raises PeerError for a fragment that the run does not have."""
+        """Handles a partner's report. Raises PeerError if the run has no such fragment."""
         node = self.node
         node.check_fragment(told.fragment)
         if self._swaps is None:
@@ -89,11 +102,12 @@ class LastMix:
             node.do(FetchMix(swap.links.mix, sender))
 
     def fetched(self, event: events.MixFetched | events.MixFailed) -> None:
+        """Handles the end of a fetch, whether it has succeeded or failed."""
         if isinstance(event, events.MixFailed) and event.hostile:
             self.node.refuse(event.reason, event.peer)
         swap = self._swaps[event.mix.fragment] if self._swaps else None
-        if swap is None or event.peer not in swap.rounds:  # from before the run resumed
-            return
+        if swap is None or event.peer not in swap.rounds:
+            return  # The fetch belongs to a last mix that was abandoned.
         if isinstance(event, events.MixFailed):
             swap.links.failed(event.peer, sentence(event.reason), event.hostile)
         else:
@@ -101,6 +115,7 @@ class LastMix:
             self._tell(swap, event.peer)
 
     def poll(self, beats: bool) -> None:
+        """Closes each swap that is settled. With `beats`, it first repeats our open reports."""
         if beats:
             self._repeat()
         for swap in self._swaps or ():
@@ -110,7 +125,9 @@ class LastMix:
                     self._close(swap)
 
     def averaged(self, event: events.RoundFinished | events.RoundUnfinished) -> None:
-        node, register = self.node, self.node.registers[event.fragment]
+        """Makes the computed mean the fragment's state, or notes why there is none."""
+        node = self.node
+        register = node.registers[event.fragment]
         self.averaging.remove(register.index)
         if isinstance(event, events.RoundUnfinished):
             node.note(f"fragment {register.index}, last mix: {sentence(event.reason)}")
@@ -126,11 +143,13 @@ class LastMix:
                 self._tell(swap, peer)
 
     def _tell(self, swap: _Swap, peer: PeerId) -> None:
-        self.node.send(peer, Mixing((swap.links.link(peer)._replace(round=swap.round),)))
+        report = swap.links.link(peer)._replace(round=swap.round)
+        self.node.send(peer, Mixing((report,)))
 
     def _time_out_partners(self, swap: _Swap) -> None:
-        """Gives up partners that have timed out, but waits for a vector in transit."""
-        node, links = self.node, swap.links
+        """Gives up on partners that are gone or late. A vector in transit is always awaited."""
+        node = self.node
+        links = swap.links
         uploads_s = node.last_merge_s
         period_s = node.plan.period_s if node.plan else 0.0
         for peer in links.waiting_for():
@@ -141,12 +160,16 @@ class LastMix:
                 links.give_up(peer, "it did not take part in time")
 
     def _close(self, swap: _Swap) -> None:
-        node, row, p = self.node, swap.links.whole(), swap.links.mix.fragment
+        """Has the mean of all completed exchanges computed, if our state is still the same."""
+        node = self.node
+        row = swap.links.whole()
+        fragment = swap.links.mix.fragment
         swap.is_open = False
         counts = f"{len(row.partners)} of {len(swap.links.partners)}"
-        node.note(f"fragment {p}, last mix: averaged with {counts} partners")
-        register = node.registers[p]
+        node.note(f"fragment {fragment}, last mix: averaged with {counts} partners")
+        register = node.registers[fragment]
         if row.partners and has_valid_state(register) and register.version == swap.round:
             latest = max(swap.round, *(swap.rounds[peer] for peer in row.partners))
-            self.averaging.add(p)
-            node.do(FinishRound(p, swap.round, latest + len(row.partners), row, None, is_last=True))
+            version = latest + len(row.partners)
+            self.averaging.add(fragment)
+            node.do(FinishRound(fragment, swap.round, version, row, None, is_last=True))

@@ -11,7 +11,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.topology import PAIRS, Groups, exponential, hypercube, ring
 
 GLOBAL_MEMBERS_MAX = 16
-"""A global mix of more members uses random groups of this size, to bound memory and traffic."""
+"""In a larger swarm, a global mix uses random groups of this size, to bound memory and traffic."""
 PARTNERS = {
     "GlobalM1": GLOBAL_MEMBERS_MAX - 1,
     "GlobalM1LocalM2": GLOBAL_MEMBERS_MAX - 1,
@@ -22,26 +22,30 @@ PARTNERS = {
 }
 """The most partners that a node has in one round, by topology."""
 SWAP_BYTES_PER_PARAMETER = 8
-"""In gossip, per partner of a round: its vector, and ours as it has it."""
+"""The memory of one exchange: the partner's vector, and ours as the partner has decoded it."""
 COPIES_BYTES_PER_PARAMETER = 13
-"""Below the quorum: our values, the partner's copy of them, its own values, and their encoding."""
+"""The memory of gossip below the quorum: our learner's values, their encoding, the partner's copy
+of them, and the partner's own values."""
 REMEMBERED_BYTES_PER_PARAMETER = 12
-"""In gossip, per partner that is sent differences."""
+"""The memory of the three copies that are kept for each partner that is sent differences."""
 ERROR_BYTES_PER_PARAMETER = 8
-"""With a sparse Mix2: the unsent rest before and after the round."""
+"""The memory of what a sparse Mix2 has not sent, before and after the round."""
 UNMIXED_SHARE_MAX = 0.8
-"""The largest lr (1 + momentum) without a Mix2, in a run with the codec `sparse`."""
+"""The cap on learning rate * (1 + momentum) for tensors without a Mix2. It applies in fixed rounds
+with the codec `sparse`."""
 SPARSE_MIX_STEP = 0.5
-"""CHOCO-SGD's consensus step."""
+"""The share of the way to its partners that a node goes where a whole step would overshoot. This is
+the consensus step size of CHOCO-SGD (arXiv 1902.00340)."""
 
 
 def follows_links(spec: RunSpec) -> bool:
-    """Whether the run gossips in adaptive rounds. Before protocol 6 the key has no such effect."""
+    """Whether the run gossips in adaptive rounds. Before protocol 6, gossip had fixed rounds even
+    with `sync.adaptive`."""
     return spec.sync.gossips and spec.sync.adaptive and spec.steers_learners
 
 
 def gossip_autoscales(spec: RunSpec) -> bool:
-    """Whether `inner.autoscale` has an effect in gossip, where it leaves the outer step alone."""
+    """Whether the run gossips, and scales its batch and inner rates. The outer step stays."""
     return follows_links(spec) and spec.inner.autoscale
 
 
@@ -69,19 +73,21 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
         "exponential": exponential,
         "ring": ring,
     }
-    mixed = frozenset(p for p, part in enumerate(outer_parts(spec)) if part.spans)
+    mix2_fragments = frozenset(index for index, part in enumerate(outer_parts(spec)) if part.spans)
     return GossipPlan(
         mix1=mix1[spec.sync.mix],
         mix2=blocking_mix(spec),
         seed=run_id,
         by_quorum=spec.sync.strategy == "factored",
-        mix2_fragments=mixed,
+        mix2_fragments=mix2_fragments,
         sizes=mix_sizes(spec) if follows_links(spec) else None,
     )
 
 
 def mix_sizes(spec: RunSpec) -> MixSizes:
-    sync, size = spec.sync, sum(fragment.size for fragment in fragments_of(spec))
+    """Returns the sizes of the run's transfers, from which its rounds are planned."""
+    sync = spec.sync
+    size = sum(fragment.size for fragment in fragments_of(spec))
     outer_size = sum(part.layout.size for part in outer_parts(spec))
     mix2 = blocking_mix(spec)
     return MixSizes(
@@ -119,7 +125,7 @@ def blocking_mix(spec: RunSpec) -> Groups | None:
 
 
 def outer_parts(spec: RunSpec) -> tuple[Part, ...]:
-    """Returns the tensors of each fragment that Mix2 covers; there may be none."""
+    """Returns, for each fragment, the tensors that Mix2 covers. A fragment may have none."""
     fragments = fragments_of(spec)
     slots = [slot for fragment in fragments for slot in fragment.slots]
     everything = frozenset(slot.name for slot in slots)
@@ -133,21 +139,25 @@ def partners_return(spec: RunSpec) -> bool:
 
 
 def mix_step(spec: RunSpec) -> float:
-    """Returns the share of the way to its partners' mean that a node goes in Mix1. A whole step
-    overshoots if the copies lag, as sparse ones do, or if the outer rate is high."""
+    """Returns the share of the way to its partners' mean that a node goes in Mix1.
+
+    A whole step overshoots if the partners' copies lag, as sparse ones do. It also overshoots on
+    tensors without a Mix2 if the outer rate is high, as it is in a run with the codec `sparse`.
+    """
     if follows_links(spec):
         return SPARSE_MIX_STEP
     sync = spec.sync
-    lags = sync.mix_wire == "sparse" and partners_return(spec)
-    has_unmixed = blocking_mix(spec) is None or sync.mix2_tensors != "all"
-    return SPARSE_MIX_STEP if lags or (sync.wire == "sparse" and has_unmixed) else 1.0
+    copies_lag = sync.mix_wire == "sparse" and partners_return(spec)
+    has_unmixed_tensors = blocking_mix(spec) is None or sync.mix2_tensors != "all"
+    overshoots = copies_lag or (sync.wire == "sparse" and has_unmixed_tensors)
+    return SPARSE_MIX_STEP if overshoots else 1.0
 
 
 def unmixed_scale(spec: RunSpec) -> float:
     """Returns the factor on the outer learning rate for tensors that have no Mix2.
 
-    A run with the codec `sparse` has a rate near 1. Without a Mix2 that makes nodes swing around
-    each other: Mix1 and the inner steps both undo the same deviation from the partners.
+    A run with the codec `sparse` has a rate near 1. Without a Mix2, nodes would then oscillate
+    around each other, because Mix1 and the inner steps both undo the same deviation.
     """
     if spec.sync.wire != "sparse" or follows_links(spec):
         return 1.0
@@ -159,18 +169,21 @@ def mixes_below_quorum(spec: RunSpec) -> bool:
 
 
 def mixing_bytes_per_parameter(spec: RunSpec) -> int:
-    """Returns the memory that exchanged vectors take; 0 in a run that never mixes."""
+    """Returns the memory that exchanged vectors take. It is 0 in a run that never mixes."""
     if not spec.sync.gossips:
         return COPIES_BYTES_PER_PARAMETER if mixes_below_quorum(spec) else 0
-    partners = PARTNERS[spec.sync.mix]
-    swaps = partners
-    if spec.sync.strategy == "factored" and blocking_mix(spec):
-        swaps += partners if has_partner_mix2(spec) else GLOBAL_MEMBERS_MAX - 1
-    remembered = min(RETURNING_MAX, partners + 2) if partners_return(spec) else 0
-    error = ERROR_BYTES_PER_PARAMETER if spec.sync.wire == "sparse" and blocking_mix(spec) else 0
-    last = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0
-    kept = max(last, remembered * REMEMBERED_BYTES_PER_PARAMETER)  # the last mix forgets partners
-    return error + swaps * SWAP_BYTES_PER_PARAMETER + kept
+    has_mix2 = blocking_mix(spec) is not None
+    num_partners = PARTNERS[spec.sync.mix]
+    num_exchanges = num_partners
+    if spec.sync.strategy == "factored" and has_mix2:
+        num_exchanges += num_partners if has_partner_mix2(spec) else GLOBAL_MEMBERS_MAX - 1
+    exchange_bytes = num_exchanges * SWAP_BYTES_PER_PARAMETER
+    error_bytes = ERROR_BYTES_PER_PARAMETER if spec.sync.is_sparse and has_mix2 else 0
+    num_remembered = min(RETURNING_MAX, num_partners + 2) if partners_return(spec) else 0
+    remembered_bytes = num_remembered * REMEMBERED_BYTES_PER_PARAMETER
+    last_mix_bytes = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0
+    # The last mix forgets the remembered partners first, so the two never take memory together.
+    return exchange_bytes + error_bytes + max(remembered_bytes, last_mix_bytes)
 
 
 def _width_of(wire: WireFormat) -> int:

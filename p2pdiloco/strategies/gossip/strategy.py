@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.adaptive import Measurements, Scale
-from p2pdiloco.planning.gossip import plan_mixes
+from p2pdiloco.planning.gossip import MixSizes, plan_mixes
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress
@@ -19,11 +19,11 @@ from p2pdiloco.strategies.gossip.rounds import Gossiper, GossipStage
 from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
 UNSAVED = "in a round that was not on this node's disk when it ended"
-
+"""The ledger's reason for tokens that a restart has lost."""
 NEWS_BEATS = 2
-"""The count of a member's finished round arrives within this many heartbeats."""
+"""We hear of the tokens in a member's finished round within this many heartbeats."""
 UPLOADS_AWAITED = 3
-"""The last mix may take this many times as long as its uploads should."""
+"""The last mix times out after this many times the expected duration of its uploads."""
 
 
 @dataclass
@@ -31,15 +31,18 @@ class GossipState(CoreState):
     """A node's state, with the plan of adaptive gossip."""
 
     def replan(self) -> None:
-        """Adapts the rounds to the newest measurements, in a run that has adaptive ones."""
-        if not (self.config.gossip and (sizes := self.config.gossip.sizes)):
+        """Plans the rounds from the newest measurements. Fixed rounds have no plan."""
+        sizes = self._sizes
+        if sizes is None:
             return
         heard = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
-        uplinks = [self.uplink_mb_s if self.ready else 0.0, *(h.uplink_mb_s for h in heard)]
+        own_mb_s = self.uplink_mb_s if self.ready else 0.0
+        uplinks_mb_s = [own_mb_s, *(heartbeat.uplink_mb_s for heartbeat in heard)]
+        steps_s = [self.step_s, *(heartbeat.step_s for heartbeat in heard)]
         num_members = max(1, len(self.ready_peers) + self.ready)
         measured = Measurements(
-            steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
-            uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
+            steps_s=[step_s for step_s in steps_s if step_s],
+            uplinks=[1e6 * mb_s for mb_s in uplinks_mb_s if mb_s],
             own_uplink=1e6 * self.uplink_mb_s,
             sync_s=0.0,
             scale=self._scale(heard, num_members) if self.config.autoscales else None,
@@ -47,9 +50,16 @@ class GossipState(CoreState):
         if measured.steps_s:
             self.plan = plan_mixes(self.config.times, sizes, measured, num_members)
 
+    @property
+    def _sizes(self) -> MixSizes | None:
+        """The sizes of the transfers, if the run has adaptive rounds."""
+        return self.config.gossip.sizes if self.config.gossip else None
+
     def _scale(self, heard: Sequence[Heartbeat], num_members: int) -> Scale:
-        """Returns the swarm's size and the run's length. An endless run counts as half done."""
-        speeds = [each for each in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if each]
+        """Returns the swarm's size and the run's length, by which batch and rates are scaled. A run
+        that has no end is taken to be half done."""
+        reported = [self.tokens_per_s, *(heartbeat.tokens_per_s for heartbeat in heard)]
+        speeds = [speed for speed in reported if speed]
         tokens = self.end_tokens or 2 * self.learner.run_tokens
         return Scale(
             num_members=num_members,
@@ -65,25 +75,29 @@ class GossipState(CoreState):
     @property
     def last_merge_s(self) -> float:
         """The time that the slowest member is given to upload its model in the last mix."""
-        if not (self.plan and self.config.gossip and (sizes := self.config.gossip.sizes)):
+        sizes = self._sizes
+        if self.plan is None or sizes is None:
             return 0.0
-        return UPLOADS_AWAITED * min(len(self.ready_peers), sizes.group_max) * self.plan.dense_s
+        num_uploads = min(len(self.ready_peers), sizes.group_max)
+        return UPLOADS_AWAITED * num_uploads * self.plan.dense_s
 
 
 class GossipStrategy(Strategy):
+    """Passes each event and message to the rounds, the last mix, or the fetcher of states."""
+
     state_type = GossipState
     state: GossipState
     fetcher: GossipFetcher
 
     def __init__(self, state: GossipState):
         super().__init__(state)
-        assert state.config.gossip
+        plan = state.config.gossip
+        assert plan
         self.fetcher = GossipFetcher(state)
-        self.gossiper = Gossiper(state, self.fetcher, state.config.gossip)
-        sizes, seed = state.config.gossip.sizes, state.config.gossip.seed
-        self.last_mix = LastMix(state, sizes, seed) if sizes else None
+        self.gossiper = Gossiper(state, self.fetcher, plan)
+        self.last_mix = LastMix(state, plan.sizes, plan.seed) if plan.sizes else None
         self._trained: deque[tuple[float, int]] = deque()
-        """The times and tokens of the learner's last steps."""
+        """The time and the number of tokens of each of the learner's recent steps."""
 
     @property
     def deadline(self) -> float | None:
@@ -103,15 +117,21 @@ class GossipStrategy(Strategy):
         return self.state.tally.total // len(self.state.registers)
 
     def share_left(self, tokens: float) -> float:
-        """Returns our share, taking each other learner to have as many uncounted tokens as ours."""
+        """Returns how many more tokens our learner should train, if the run ends at `tokens`.
+
+        Other learners have trained tokens that we have not heard of yet. We assume that each of
+        them has as many of those as ours has.
+        """
         state = self.state
         while self._trained and self._trained[0][0] < state.now - self._news_s():
             self._trained.popleft()
         pending = sum(state.ledger.pending) / len(state.registers)
-        unheard, num = max(pending, sum(each for _, each in self._trained)), state.num_learners
-        return (tokens - self.tokens_merged - pending - (num - 1) * unheard) / num
+        recent = sum(step_tokens for _, step_tokens in self._trained)
+        unheard = (state.num_learners - 1) * max(pending, recent)
+        return (tokens - self.tokens_merged - pending - unheard) / state.num_learners
 
     def _news_s(self) -> float:
+        """Returns how long it takes until we hear of a member's finished round."""
         return NEWS_BEATS * self.state.membership.heartbeat_s
 
     @property
@@ -152,7 +172,7 @@ class GossipStrategy(Strategy):
         match message:
             case Heartbeat():
                 if any(head.tokens_total for head in message.heads):
-                    raise PeerError("it claims merges, this run gossips")
+                    raise PeerError("it claims merges, but this run gossips")
                 if self.heartbeats.receive(sender, message):
                     self.gossiper.heartbeat(sender, message)
             case Mixing():
@@ -161,7 +181,7 @@ class GossipStrategy(Strategy):
                 raise PeerError(f"it sent {message.kind}, but this run gossips")
 
     def poll(self, beats: bool) -> None:
-        self.state.membership.changed.clear()  # only an election reads it
+        self.state.membership.changed.clear()  # Gossip has no election, which would read this.
         adoption = self.fetcher.adoption
         if beats or not self.state.plan:
             self.state.replan()
@@ -191,6 +211,7 @@ class GossipStrategy(Strategy):
         return "mixing with nobody"
 
     def _mixing(self, sender: PeerId, message: Mixing) -> None:
+        """Passes the reports about the last mix to it, and all others to the rounds."""
         links = []
         for told in message.links:
             if self.last_mix and told.part == "local":
@@ -202,12 +223,13 @@ class GossipStrategy(Strategy):
     def _poll_last_mix(self, is_over: bool, beats: bool) -> bool:
         """Advances the last mix, and returns whether it is under way. It begins once our last round
         `is_over`."""
-        if not (last := self.last_mix):
+        last = self.last_mix
+        if last is None:
             return False
         if not self.state.is_ending:
             last.abandon()
         elif is_over and not (last.has_begun or last.is_busy):
-            self.heartbeats.broadcast()  # our last tokens tell the others that the run is over
+            self.heartbeats.broadcast()  # Our last tokens tell the others that the run is over.
             last.begin()
         last.poll(beats)
         return last.is_busy
@@ -217,5 +239,7 @@ class GossipStrategy(Strategy):
         learner.mark_stopped(state, reason)
         for register in state.registers:
             learner.lose_pending(state, register.index, register.installed, learner.LEARNER_DIED)
-            register.installed, register.handed, register.steps = None, None, 0
+            register.installed = None
+            register.handed = None
+            register.steps = 0
         self.gossiper.learner_stopped()

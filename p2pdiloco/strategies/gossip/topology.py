@@ -1,17 +1,17 @@
 """Topologies: the partners and weights of each round of gossip.
 
-A topology gives each member its row of a mixing matrix W: member i leaves the round with the sum of
-w_ij x_j. It is a pure function of the members, the number of the round and the run's seed, so
-everybody who knows the same members names the same partners, without a word exchanged; where views
-differ, one side finds itself unexpected and the exchange fails like any other.
+A topology gives each member its row of a mixing matrix W. Member i leaves the round with the sum of
+w_ij x_j. The row depends only on the members, the number of the round and the run's seed, so nodes
+that know the same members choose the same partners without sending a message. If two nodes know
+different members, one may not expect the other, and their exchange fails like any other.
 
-Every W is symmetric and doubly stochastic, for any number of members. Double stochasticity keeps
-the members' mean (Factored Gossip DiLoCo, arXiv 2606.22768, builds on that). Symmetry is ours: it
-makes failure a matter of two members. An exchange that fails, or a member that is gone, leaves the
-identity in its place (`Row.without`): both ends of the link add its weight to their own, so rows
-and columns still sum to one. If one end alone notices, the sum moves by w_ij (x_j - x_i) once.
+Every W is symmetric and doubly stochastic, for any number of members. A doubly stochastic matrix
+preserves the members' mean, which Factored Gossip DiLoCo (arXiv 2606.22768) relies on. We also
+require symmetry, so that a failed exchange concerns only its two ends. Each of them adds the
+exchange's weight to its own (`Row.without`), and all rows and columns still sum to one. If only one
+end notices the failure, the members' sum moves once, by w_ij (x_j - x_i).
 
-The contraction rho of a W bounds what a round leaves of the sum of squared distances to the mean:
+A round leaves at most the share rho of the members' squared distances to their mean:
 
     topology      links of a member           rho
     everybody     M - 1                       0
@@ -22,14 +22,15 @@ The contraction rho of a W bounds what a round leaves of the sum of squared dist
                                               sin(2^n pi/M) / (2^n sin(pi/M)); up to 1 in one round
     ring          2, always the same          (1/3 + 2/3 cos(2 pi / M))^2
 
-Partners that come back make difference coding pay (`compress/difference.py`): the ring's always do,
-those of hypercube and exponential every ceil(log2 M) rounds.
+Sending differences (`compress/difference.py`) pays only if a node meets the same partners again. In
+a ring it meets them in every round, and in hypercube and exponential every ceil(log2 M) rounds.
 
 The exponential graph follows Stochastic Gradient Push (arXiv 1811.10792), where links have one
-direction; here both ends of a hop exchange, which costs a second link and squares the eigenvalues.
+direction. Here both ends of a hop send, which costs a second link and squares the eigenvalues.
 """
 
 import hashlib
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -53,25 +54,27 @@ class Groups:
         self, me: PeerId, members: Collection[PeerId], round_number: int, seed: str
     ) -> Row:
         order = _order(frozenset(members), f"{seed}/{round_number}")
-        num_groups = -(-len(order) // self.size)
-        return _shared(me, order[order.index(me) % num_groups :: num_groups])
+        num_groups = math.ceil(len(order) / self.size)
+        own_group = order.index(me) % num_groups
+        return _shared(me, order[own_group::num_groups])
 
 
 PAIRS = Groups(2)
-"""Random pairs. Of an odd number of members, another one is alone each time."""
+"""Random pairs. If the number of members is odd, one of them has no partner in each round."""
 
 
 def hypercube(me: PeerId, members: Collection[PeerId], round_number: int, seed: str) -> Row:
     """In round r, averages with the member whose rank differs in bit r, if there is one."""
     order = _order(frozenset(members), seed)
-    partner = order.index(me) ^ 1 << round_number % sweep_rounds(len(order))
+    bit = round_number % sweep_rounds(len(order))
+    partner = order.index(me) ^ (1 << bit)
     return _shared(me, [me, order[partner]]) if partner < len(order) else ALONE
 
 
 def exponential(me: PeerId, members: Collection[PeerId], round_number: int, seed: str) -> Row:
     """Takes a quarter from each member at distance 1, 2, 4, ... on the ring, one hop per round."""
     order = _order(frozenset(members), seed)
-    hop = 1 << round_number % sweep_rounds(len(order))
+    hop = 1 << (round_number % sweep_rounds(len(order)))
     return _from_both_sides(me, order, hop, 0.25)
 
 
@@ -93,8 +96,10 @@ def _shared(me: PeerId, group: Collection[PeerId]) -> Row:
 
 
 def _from_both_sides(me: PeerId, order: Sequence[PeerId], hop: int, weight: float) -> Row:
-    """Returns the row with a partner on each side. They may coincide, or be this node."""
-    place, weights = order.index(me), dict[PeerId, float]()
+    """Returns the row with the members that are `hop` places before and after this node. In a small
+    swarm these may be the same member, or this node itself."""
+    place = order.index(me)
+    weights: dict[PeerId, float] = {}
     for partner in sorted(order[(place + step) % len(order)] for step in (-hop, hop)):
         weights[partner] = weights.get(partner, 0.0) + weight
     weights.pop(me, None)

@@ -1,4 +1,7 @@
-"""Fetches whole states in gossip: to join, after damage, or to adopt one."""
+"""Fetches a fragment's whole state from another member, in a run that gossips.
+
+A node does so when it joins, when its own state is damaged, and when it adopts the final model.
+"""
 
 import statistics
 
@@ -14,19 +17,25 @@ from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.gossip.adoption import Adoption
 
 LEAP_MAX = 1000
-"""A node jumps at most this many rounds, so that a false claim cannot exhaust the number range."""
+"""A node skips at most this many rounds at once, so that a member's false claim cannot make round
+numbers overflow."""
 REPLACED = "in a state that was damaged, before anybody else had it"
+"""The ledger's reason for tokens that were lost when a damaged state was replaced."""
 OUTVOTED = "in the last rounds, and the run ended with another member's model"
+"""The ledger's reason for tokens that were lost when the final model was adopted."""
 
 
 class GossipFetcher(StateFetcher):
+    """Chooses the member and the snapshot from which a fragment's state is fetched."""
+
     def __init__(self, node: CoreState):
         super().__init__(node)
         self.adoption = Adoption(node, self)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Asks the sender for each fragment that we lack; we then start in its round."""
-        if heartbeat.is_observer and not heartbeat.is_sealed:  # its copy lags
+        """Asks the sender for each fragment that we lack. We will continue in its round."""
+        if heartbeat.is_observer and not heartbeat.is_sealed:
+            # The bootstrap peer's copy lags behind the members until the run has ended.
             return
         self.adoption.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
@@ -34,8 +43,13 @@ class GossipFetcher(StateFetcher):
                 self.ask(register, sender)
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
-        """Picks a snapshot. Without records only genesis can be verified; a donor is trusted."""
-        node, register = self.node, self.node.registers[event.fragment]
+        """Fetches the newest usable snapshot that the peer offers.
+
+        Gossip has no merge records, so only the initial state can be verified. For any later state
+        we trust the peer.
+        """
+        node = self.node
+        register = node.registers[event.fragment]
         if register.asked != event.peer:
             return
         register.asked = None
@@ -53,33 +67,40 @@ class GossipFetcher(StateFetcher):
         if not usable:
             self.back_off(register, event.peer, "it offers no state")
             return
-        snapshot = max(usable, key=lambda s: s.version)
+        snapshot = max(usable, key=lambda each: each.version)
         others = node.config.genesis_donors if snapshot.version == 0 else ()
-        donors = [p for p in dict.fromkeys([event.peer, *others]) if p != node.me]
+        donors = [peer for peer in dict.fromkeys([event.peer, *others]) if peer != node.me]
         catch_up = CatchUp(event.fragment, snapshot, (), (), tuple(donors[:DONORS_MAX]), adopts)
         register.pursuit = PendingCatchUp(catch_up, (), event.peer)
         node.do(catch_up)
 
     def _is_near(self, register: FragmentProgress, version: int) -> bool:
-        """Whether the median member could jump to this round. A node far ahead mixes with nobody,
-        and its round number might overflow the wire format."""
+        """Whether this round is at most `LEAP_MAX` ahead of the median member's.
+
+        A node that is further ahead would find no partner, and its round number might overflow the
+        wire format.
+        """
         heard = self.node.membership.recent_heartbeats(self.node.now)
-        heads = [register.version, *(h.heads[register.index].version for _, h in heard)]
-        held = [head for head in heads if head >= 0]
+        theirs = [heartbeat.heads[register.index].version for _, heartbeat in heard]
+        held = [each for each in (register.version, *theirs) if each >= 0]
         return version <= statistics.median_high(held or [0]) + LEAP_MAX
 
     def state_reached(self, event: events.StateReached) -> None:
         """Starts from a whole state that was loaded from a peer or from our own disk."""
-        node, register = self.node, self.node.registers[event.fragment]
+        node = self.node
+        register = node.registers[event.fragment]
         assert register.pursuit and event.record is None
-        own, adopts = register.pursuit.source == node.me, register.pursuit.catch_up.rolls_back
+        is_own = register.pursuit.source == node.me
+        adopts = register.pursuit.catch_up.rolls_back
         reason = OUTVOTED if adopts else REPLACED
-        node.ledger.lose_carried(register.index, event.version if own else -1, reason)
+        node.ledger.lose_carried(register.index, event.version if is_own else -1, reason)
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version
-        register.pursuit, register.failures = None, 0
+        register.pursuit = None
+        register.failures = 0
         if register.distrusted:
-            register.distrusted, register.mended_at = False, node.now
+            register.distrusted = False
+            register.mended_at = node.now
         what = "takes another member's state of" if adopts else "starts in"
         node.note(f"fragment {register.index}: {what} round {event.version}")
         hand_over(node, register)
