@@ -92,7 +92,9 @@ class GossipHandlers(StrategyHandlers):
 
     async def _finish(self, action: actions.FinishRound) -> None:
         """Ends a round. The learner continues by itself, or after a Mix2 from the new state."""
-        p, version, learner = action.fragment, action.version, self._shell.learner
+        p = action.fragment
+        version = action.version
+        learner = self._shell.learner
         with self._reporting_failure(action):
             if action.outers is None:
                 start = await self._storage.compute(self._outer.continuation, action)

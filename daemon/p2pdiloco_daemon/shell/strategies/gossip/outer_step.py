@@ -35,20 +35,22 @@ class GossipOuterStep:
         self._vectors = vectors
         self._settings = settings
         self._cuts: dict[int, tuple[Vector, Vector | None]] = {}
-        """Of rounds that were cut: our outer gradient, less what was sent if we keep the rest, and
-        the next error buffer."""
+        """For each fragment that `cut` has encoded: our outer gradient, and the next error buffer.
+        With `keeps_rest`, the values that were sent are already taken out of that gradient."""
         self._errors: dict[int, tuple[int, Vector]] = {}
         """By fragment: the version that our last Mix2 led to, and the rest that is still unsent.
         That rest does not apply to another version, such as one fetched from a partner."""
         self._distances: dict[int, tuple[float, float]] = {}
-        """By fragment: squared distance to partners, mean, and own squared length."""
+        """For each fragment: the mean squared distance to our partners, and our squared norm."""
 
     @property
     def distance(self) -> tuple[float, float] | None:
         """The root mean square distance to the latest partners, and its ratio to our norm."""
         if not self._distances:
             return None
-        apart, length = map(sum, zip(*list(self._distances.values()), strict=True))
+        fragments = list(self._distances.values())  # The worker thread may add to the dict.
+        apart = sum(distance for distance, _ in fragments)
+        length = sum(own for _, own in fragments)
         return sqrt(apart), sqrt(apart / length) if length else 0.0
 
     def continuation(self, action: FinishRound) -> Continuation:
@@ -82,13 +84,16 @@ class GossipOuterStep:
         return swap
 
     def finish_cut(self, action: FinishRound) -> FragmentState:
-        p, settings = action.fragment, self._settings
+        """Merges the outer gradients that have arrived, and takes the outer step with them."""
+        p = action.fragment
+        settings = self._settings
         state, mixed = self._mixed_start(action)
         swap = self._vectors.offered(MixId(p, action.round, "outer"))
         assert action.outers
-        part, mine = self._settings.outer_parts[p], {settings.me: swap.own}
+        part = settings.outer_parts[p]
+        gradients = {settings.me: swap.own, **swap.theirs}
         mixed_part = mix_gradients(
-            settings.me, mine | swap.theirs, action.outers, part.layout, settings.merge_rule
+            settings.me, gradients, action.outers, part.layout, settings.merge_rule
         )
         unmixed, error = self._cuts.pop(p)
         unmixed *= np.float32(settings.unmixed_scale)
@@ -142,7 +147,8 @@ class GossipOuterStep:
     def average(self, action: FinishRound) -> FragmentState:
         """Returns the mean of the last mix. Vectors add as decoded and in the order of names, so
         that all who have the same ones get the same bits."""
-        state, wire = self._base(action), self._settings.last_wire
+        state = self._base(action)
+        wire = self._settings.last_wire
         verify_digest(state)
         assert wire
         theirs = self._vectors.offered(MixId(action.fragment, 0, "local")).payloads
@@ -163,6 +169,7 @@ class GossipOuterStep:
         return gradient
 
     def _mixed_start(self, action: FinishRound) -> tuple[FragmentState, Vector]:
+        """Returns the round's state and the result of its Mix1, and notes the disagreement."""
         state = self._base(action)
         exchanged = self._vectors.offered(MixId(action.fragment, action.round, "start")).exchanged()
         verify_digest(state)

@@ -1,12 +1,13 @@
 """Serves this node's vectors to its partners, and fetches theirs.
 
-Coding runs in the worker thread, which alone changes what partners were sent. The rest changes on
-the event loop.
+Vectors are encoded and decoded in the worker thread, and only that thread changes our record of
+what each partner was sent. All other state changes on the event loop.
 
-Partners that come back are sent the difference to what they hold of ours (`compress/difference`),
-at the cost of three vectors per partner; that pays where the topology names the same few again and
-again. The `RETURNING_MAX` newest are remembered, and none where partners are drawn anew. A whole
-vector travels in 8 bits at least: in 4 it would be a tenth of its length off.
+Where the topology names the same few partners again and again, a partner is sent only the
+difference from the vector of ours that it holds (`compress/difference.py`). That costs three
+vectors of memory per partner, so only the latest `RETURNING_MAX` partners are remembered. Any other
+partner gets a whole vector, in at least 8 bits. With 4 bits, the error would be a tenth of the
+vector's length.
 """
 
 from collections import OrderedDict
@@ -105,7 +106,7 @@ class Swap:
     own: Vector
     partners: tuple[PeerId, ...]
     coded: dict[PeerId, tuple[int | None, Coded]] = field(default_factory=dict)
-    """By partner: the round that it last said it held, and what it was sent for that."""
+    """For each partner: the round of our vector that it last said it holds, and our answer."""
     arrived: dict[PeerId, Vector] = field(default_factory=dict)
     """Our vector as each partner decoded it."""
     theirs: dict[PeerId, Vector] = field(default_factory=dict)
@@ -119,7 +120,8 @@ class Swap:
         self.arrived[peer] = decoded
 
     def exchanged(self) -> dict[PeerId, Exchanged]:
-        """Returns each partner's vector, and ours as it decoded it (after a restart, `own`)."""
+        """Returns each partner's vector, and ours as that partner decoded it. If the partner
+        fetched ours before this node restarted, `own` stands in for its copy."""
         return {
             peer: Exchanged(theirs, self.arrived.get(peer, self.own))
             for peer, theirs in self.theirs.items()
@@ -127,6 +129,8 @@ class Swap:
 
 
 class Vectors:
+    """The vectors of all open exchanges, and the copies that returning partners hold."""
+
     def __init__(self, storage: NodeStorage, settings: MixSettings) -> None:
         self._storage = storage
         self._replica = storage.replica
@@ -142,6 +146,7 @@ class Vectors:
         """The learner's predictions on the probe, from its last evaluation."""
 
     def open(self, mix: MixId, partners: Sequence[PeerId], density: float | None = None) -> None:
+        """Offers the start of a new round to its partners, and drops the last round's vectors."""
         state = self._replica.state(mix.fragment)
         assert state and state.version == mix.round, mix
         self._swaps[mix.fragment, "start"] = Swap(
@@ -154,7 +159,8 @@ class Vectors:
         """Opens the last mix, and forgets what returning partners hold to make room for it."""
         state = self._replica.state(mix.fragment)
         assert state, mix
-        self._sent[mix.fragment], self._held[mix.fragment] = OrderedDict(), OrderedDict()
+        self._sent[mix.fragment] = OrderedDict()
+        self._held[mix.fragment] = OrderedDict()
         self.offer(Swap(mix, state.anchor, tuple(partners)))
 
     def offer(self, swap: Swap) -> None:
@@ -162,12 +168,12 @@ class Vectors:
 
     async def fetch(self, shell: Shell, mix: MixId, peer: PeerId) -> None:
         """Carries out FetchMix."""
-        held, most = self.held(mix, peer), self.bytes_max(mix)
-        number = held[0] if held else None
+        held = self.held(mix, peer)
+        held_round = held[0] if held else None
         answer: events.Event = events.MixFetched(mix, peer)
         try:
             vector = await shell.exchange.pull_vector(
-                peer, mix.part, mix.fragment, mix.round, number, most
+                peer, mix.part, mix.fragment, mix.round, held_round, self.bytes_max(mix)
             )
             await self.take(mix, peer, vector, held)
         except PeerError as error:
@@ -179,7 +185,7 @@ class Vectors:
 
     async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
         """Returns our vector to a partner of that round, and None to anybody else."""
-        await self._storage.written()  # what a partner gets must outlive this process
+        await self._storage.written()  # A partner must not get a state that a crash could undo.
         swap = self._swap(mix)
         if swap is None or peer not in swap.partners:
             return None
@@ -187,7 +193,8 @@ class Vectors:
         base = held if mix.part == "start" else None
         if to not in swap.coded or swap.coded[to][0] != base:
             swap.coded[to] = base, await self._storage.compute(self._encode, swap, to, base)
-        vector, swap.arrived[peer] = swap.coded[to][1]
+        _, (vector, decoded) = swap.coded[to]
+        swap.arrived[peer] = decoded
         return vector
 
     def held(self, mix: MixId, peer: PeerId) -> tuple[int, Vector] | None:
@@ -209,14 +216,15 @@ class Vectors:
     ) -> None:
         """Decodes and validates a partner's vector, or raises PayloadError. `held` is the base that
         the request named, which may have been evicted since."""
-        p, base = mix.fragment, held[1] if held and vector.held is not None else None
+        base = held[1] if held and vector.held is not None else None
         theirs = await self._storage.compute(self._decode, mix, vector.payload, base)
-        if (swap := self._swap(mix)) and self._last_wire(mix):
+        swap = self._swap(mix)
+        if swap and self._last_wire(mix):
             swap.payloads[peer] = vector.payload
         elif swap:
             swap.theirs[peer] = theirs
         if mix.part == "start" and self._settings.partners_return:
-            _remember(self._held[p], peer, (mix.round, theirs))
+            _remember(self._held[mix.fragment], peer, (mix.round, theirs))
 
     def _swap(self, mix: MixId) -> Swap | None:
         swap = self._swaps.get((mix.fragment, mix.part))
@@ -224,18 +232,20 @@ class Vectors:
 
     def offered(self, mix: MixId) -> Swap:
         """Returns the swap of this mix. Raises StaleBaseError if its state has been replaced."""
-        if swap := self._swap(mix):
-            return swap
-        raise StaleBaseError(f"the values of {mix} have been replaced")
+        swap = self._swap(mix)
+        if swap is None:
+            raise StaleBaseError(f"the values of {mix} have been replaced")
+        return swap
 
     def _encode(self, swap: Swap, peer: PeerId, held: int | None) -> Coded:
-        mix, settings = swap.mix, self._settings
+        mix = swap.mix
         assert mix.part != "outer", "the payloads of Mix2 are prepared when the round is cut"
-        if wire := self._last_wire(mix):
+        wire = self._last_wire(mix)
+        if wire:
             return MixVector(None, encode(swap.own, wire)), swap.own
-        if mix.part == "local" or not settings.partners_return:
-            local, p = mix.part == "local", mix.fragment
-            own = self._replica.near_anchor(p, swap.own) if local else swap.own
+        if mix.part == "local" or not self._settings.partners_return:
+            is_local = mix.part == "local"
+            own = self._replica.near_anchor(mix.fragment, swap.own) if is_local else swap.own
             payload = encode(own, self._wire(None))
             return MixVector(None, payload), decode(payload, swap.own.size, self._wire(None))
         sent = self._sent[mix.fragment].get(peer)
@@ -247,20 +257,20 @@ class Vectors:
         return MixVector(base, payload), arrived
 
     def _decode(self, mix: MixId, payload: Buffer, base: Vector | None) -> Vector:
-        p, size = mix.fragment, self._replica.fragments[mix.fragment].size
         if mix.part == "outer":
-            delta = decode(
-                payload, self._settings.outer_parts[p].layout.size, self._settings.outer_wire
-            )
-            self._replica.check_outer_gradient(p, delta)
+            part = self._settings.outer_parts[mix.fragment]
+            delta = decode(payload, part.layout.size, self._settings.outer_wire)
+            self._replica.check_outer_gradient(mix.fragment, delta)
             return delta
+        size = self._replica.fragments[mix.fragment].size
         wire = self._last_wire(mix) or self._wire(None if base is None else 0)
         known = np.zeros(size, np.float32) if base is None else base
         theirs = decode_difference(bytes(payload), known, wire)
-        self._replica.check_partner(p, theirs)
+        self._replica.check_partner(mix.fragment, theirs)
         return theirs
 
     def _wire(self, held: int | None) -> WireFormat:
+        """Returns the codec of a difference, or that of a whole vector if `held` is None."""
         wire = self._settings.start_wire
         return whole_wire(wire) if held is None else wire
 
