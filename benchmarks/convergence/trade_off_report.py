@@ -3,11 +3,14 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from benchmarks.convergence.worth_cells import TUNING_SEED
 from benchmarks.harness.plot_style import STYLE
 from benchmarks.harness.reporting import read_json, table
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 DILOCO = "DiLoCo"
 
@@ -15,7 +18,11 @@ Runs: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The figures of one arm's runs, by seed."""
 
 _COLUMNS = ("arm", "seeds", "utilization", "disagreement", "loss", "above DiLoCo, by seed")
-_PANELS = {"disagreement": "distance between members", "loss": "held-out loss at equal time"}
+_PANELS = {
+    "utilization": "Utilization",
+    "disagreement": "Distance between members",
+    "loss": "Held-out loss at equal time",
+}
 _COLOURS = ("#2f81f7", "#db6d28")
 
 
@@ -79,37 +86,43 @@ def _excess(runs: Runs, others: Runs) -> str:
 def _draw(
     stored: Mapping[str, Runs], arms: Sequence[str], failing_percent: Sequence[int], path: Path
 ) -> None:
-    """Draws disagreement and loss against utilization. A line joins the shares of `factored`."""
+    """Draws one panel for each figure, with the arms side by side."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
+    from matplotlib.ticker import PercentFormatter
 
+    colours = dict(zip(failing_percent, _COLOURS, strict=True))
     with rc_context(STYLE):
-        figure = Figure(figsize=(8.4, 3.9), layout="constrained")
-        for panel, (key, label) in zip(figure.subplots(1, 2), _PANELS.items(), strict=True):
-            for percent, colour in zip(failing_percent, _COLOURS, strict=True):
-                points = _points(stored, arms, percent, key)
-                for arm, point in points.items():
-                    panel.annotate(arm, point, xytext=(4, 5), textcoords="offset points", size=9)
-                if DILOCO in points:
-                    panel.plot(*points.pop(DILOCO), "s", color=colour)
-                if points:
-                    line = zip(*points.values(), strict=True)
-                    panel.plot(*line, "o-", color=colour, label=f"{percent} % of payloads lost")
-            panel.set(xlabel="utilization, %", ylabel=label)
-            panel.margins(0.12)
+        figure = Figure(figsize=(10.5, 3.9), layout="constrained")
+        panels = figure.subplots(1, len(_PANELS))
+        for panel, (key, title) in zip(panels, _PANELS.items(), strict=True):
+            for percent, colour in colours.items():
+                runs = {arm: stored.get(name_of(arm, percent), {}) for arm in arms}
+                _draw_arms(panel, runs, key, colour)
+            panel.set_title(title, size=11)
+            panel.set_xticks(range(len(arms)), arms)
+            panel.set_xlabel("share of waiting in factored", loc="left")
             panel.grid(alpha=0.2)
-        if figure.axes[0].get_legend_handles_labels()[0]:
-            figure.axes[0].legend(frameon=False)
+        panels[0].yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
+        legend = [
+            Line2D([], [], marker="o", color=colour, label=f"{percent} % of the payloads lost")
+            for percent, colour in colours.items()
+        ]
+        figure.legend(handles=legend, loc="outside upper center", ncols=len(legend), frameon=False)
         figure.savefig(path, transparent=True, metadata={"Date": None})
 
 
-def _points(
-    stored: Mapping[str, Runs], arms: Sequence[str], percent: int, key: str
-) -> dict[str, tuple[float, float]]:
-    """Returns the utilization in percent and the figure `key` of each arm that is measured."""
-    found = {arm: stored.get(name_of(arm, percent)) for arm in arms}
-    return {
-        arm: (100 * _mean(runs, "utilization"), _mean(runs, key))
-        for arm, runs in found.items()
-        if runs
-    }
+def _draw_arms(panel: "Axes", runs_by_arm: Mapping[str, Runs], key: str, colour: str) -> None:
+    """Draws each arm's mean, with a bar from its lowest seed to its highest. A line joins the
+    shares of `factored`."""
+    factored: dict[int, float] = {}
+    for place, (arm, runs) in enumerate(runs_by_arm.items()):
+        if not runs:
+            continue
+        values = [run[key] for run in runs.values()]
+        panel.vlines(place, min(values), max(values), color=colour)
+        panel.plot(place, fmean(values), "s" if arm == DILOCO else "o", color=colour, markersize=5)
+        if arm != DILOCO:
+            factored[place] = fmean(values)
+    panel.plot(list(factored), list(factored.values()), color=colour)
