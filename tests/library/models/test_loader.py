@@ -21,6 +21,8 @@ NO_MODELS |= {"PeftConfig", "PreTrainedTokenizerFast"}
 
 def makers_in(source: str) -> Iterator[str]:
     """Yields each mention of a function of transformers or peft that may make a model."""
+    if not any(name in source for name in MAKERS):  # parsing every module takes seconds
+        return
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute) and node.attr in MAKERS:
             if ast.unparse(node.value).rpartition(".")[2] not in NO_MODELS:
