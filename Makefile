@@ -13,7 +13,6 @@ export GOMP_SPINCOUNT ?= 0
 export P2PDILOCO_RELAYS := none
 
 # The quick set: the library without its long folders, the numerics, the docs, and one real swarm.
-# `make test-rest` runs whatever this leaves out.
 LONG := $(addprefix tests/library/,data rollout simulation)
 QUICK := $(filter-out $(LONG),$(wildcard tests/library/[a-z]*)) tests/golden tests/test_docs.py \
 	tests/integration/swarm/test_invite_alone.py
@@ -25,16 +24,16 @@ PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.x
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install example demo test test-rest test-slice test-all test-gpu coverage check style types imports site format docs clean
+.PHONY: help install example demo test test-quick test-all test-gpu durations coverage check style types imports site format docs clean
 
 help:
 	@echo "make example  an owner and a friend on this machine teach a real model five chats"
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
-	@echo "make test     the quick set, in about three minutes (TESTS=tests/daemon for others)"
-	@echo "make test-rest the other tests, with a sample of the seeds"
-	@echo "make test-slice a minute of further seeds, drawn by the commit (COMMIT=... for another's)"
+	@echo "make test     what CI runs: the quick tests and a sample of the others (TESTS=tests/daemon for one folder)"
+	@echo "make test-quick most of the library's tests, and one real swarm"
 	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
+	@echo "make durations store how long the tests of the last runs took, in tests/durations.json"
 	@echo "make coverage test-all, and the lines that it runs, in _build/coverage"
 	@echo "make check    style, types, import rules, and the site of the manual"
 	@echo "make format   rewrite the sources as 'make style' wants them"
@@ -66,22 +65,22 @@ example: $(VENV)/installed
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
-test: $(VENV)/installed-dev
-	$(PYTEST) -m "not exhaustive" $(or $(TESTS),$(AT_ONCE) $(QUICK))
-
-test-rest: $(VENV)/installed-dev
-	$(PYTEST) -m "not exhaustive" $(AT_ONCE) $(addprefix --ignore=,$(QUICK))
-
-# Only the simulator's seeds, which give the same history on every machine.
+# The commit draws the sample of the costly tests, see tests/support/selection.py.
 COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null || date +%F)
-test-slice: $(VENV)/installed-dev
-	$(PYTEST) -v -m "further_seed and not slow" --slice=$(COMMIT) tests/library/simulation
+test: $(VENV)/installed-dev
+	$(PYTEST) $(if $(TESTS),-m "not exhaustive" $(TESTS),$(AT_ONCE) --draw=$(COMMIT))
+
+test-quick: $(VENV)/installed-dev
+	$(PYTEST) -m "not exhaustive" $(AT_ONCE) $(QUICK)
 
 test-all: $(VENV)/installed-dev
 	$(PYTEST) $(if $(PART),--part=$(PART)) $(or $(TESTS),$(AT_ONCE))
 
 test-gpu: $(VENV)/installed-dev
 	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
+
+durations: $(VENV)/installed-dev
+	$(BIN)/python tests/support/durations.py _build/durations/test*.xml
 
 coverage: PYTEST += --cov --cov-report=term:skip-covered --cov-report=html
 coverage: test-all

@@ -1,15 +1,16 @@
-"""Chooses the tests of a part or a slice, shares them out among the workers of `make test`, and
-keeps them off the system's bus and out of each other's logs."""
+"""Applies `tests/support/selection.py` to the collected tests, and keeps them off the system's bus
+and out of each other's logs."""
 
 import gc
 import logging
 import os
 import re
-import time
 from collections.abc import Iterator
-from hashlib import sha256
 
 import pytest
+import selection
+from durations import read_durations
+from selection import DRAWN, Case
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
@@ -25,13 +26,10 @@ os.environ["P2PDILOCO_RELAYS"] = "none"
 collect_ignore = ["devices"]
 """`test_devices.py` runs them in a child."""
 
-SLICE_CASES, SLICE_S = 24, 50.0
-"""A slice has so many cases, and begins none after this CPU time: it runs beside other jobs."""
-
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid: str) -> str:
-        return _scope(nodeid)
+        return selection.group_of(nodeid)
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +50,7 @@ def _full_output(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", metavar="K/N", help="run the K-th of N parts of the tests")
-    parser.addoption("--slice", metavar="COMMIT", help="run the few cases that this text draws")
+    parser.addoption("--draw", metavar="COMMIT", help="of the costly tests, run those it draws")
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
@@ -61,14 +59,17 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    durations = read_durations()
+    cases = {_case_of(item, durations): item for item in items}
+    if commit := config.getoption("draw"):
+        cases = _drawn(cases, commit)
     if part := config.getoption("part"):
-        items[:] = _part(items, part)
-    if commit := config.getoption("slice"):
-        items.sort(key=lambda item: sha256(f"{commit} {item.nodeid}".encode()).digest())
-        del items[SLICE_CASES:]
-    # Workers begin with what may take longest, so that none is left with it in the end.
+        cases = _part(cases, part)
+    config.hook.pytest_deselected(items=list(set(items) - set(cases.values())))
     if hasattr(config, "workerinput"):
-        items.sort(key=_allowed_s, reverse=True)
+        items[:] = [cases[case] for group in selection.longest_first(cases) for case in group]
+    else:
+        items[:] = cases.values()
 
 
 def pytest_collection_finish() -> None:
@@ -77,27 +78,37 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.config.getoption("slice") and time.process_time() > SLICE_S:
-        pytest.skip("the slice's time is up")
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Lists the drawn tests. Their reports bring that from the workers, which have drawn them."""
+    lines = {
+        f"{DRAWN} {text}"
+        for outcome in ("passed", "failed", "error", "skipped")
+        for report in terminalreporter.stats.get(outcome, ())
+        for name, text in getattr(report, "user_properties", ())
+        if name == DRAWN
+    }
+    if lines:
+        commit = terminalreporter.config.getoption("draw")
+        terminalreporter.section(f"COMMIT={commit} draws these {len(lines)} tests")
+        terminalreporter.line("\n".join(sorted(lines)))
 
 
-def _part(items: list[pytest.Item], part: str) -> list[pytest.Item]:
-    """Deals the scopes out in turn, so that each part gets its share of every folder."""
+def _case_of(item: pytest.Item, durations: dict[str, float]) -> Case:
+    markers = frozenset(marker.name for marker in item.iter_markers())
+    return Case(item.nodeid, markers, durations.get(item.nodeid))
+
+
+def _drawn(cases: dict[Case, pytest.Item], commit: str) -> dict[Case, pytest.Item]:
+    always = selection.always_run(list(cases))
+    drawn = selection.draw(list(cases), commit, selection.recently_changed_files(commit))
+    for case, pool in drawn.items():
+        cases[case].user_properties.append((DRAWN, f"from {pool.value}: {case.id}"))
+    return {case: item for case, item in cases.items() if case in always or case in drawn}
+
+
+def _part(cases: dict[Case, pytest.Item], part: str) -> dict[Case, pytest.Item]:
     match = re.fullmatch(r"(\d+)/(\d+)", part)
     if not (match and 1 <= int(match[1]) <= int(match[2])):
         raise pytest.UsageError(f"expected a part such as 2/8, from 1/8 to 8/8, got {part}")
-    scopes = sorted({_scope(item.nodeid) for item in items})
-    chosen = set(scopes[int(match[1]) - 1 :: int(match[2])])
-    return [item for item in items if _scope(item.nodeid) in chosen]
-
-
-def _scope(nodeid: str) -> str:
-    """The tests of a file stay together, in their order; simulated ones share nothing."""
-    file, _, _ = nodeid.partition("::")
-    return nodeid if "/simulation/" in file else file
-
-
-def _allowed_s(item: pytest.Item) -> float:
-    timeout = item.get_closest_marker("timeout")
-    return float(timeout.args[0]) if timeout else 0.0
+    chosen = set(selection.split(cases, int(match[2]))[int(match[1]) - 1])
+    return {case: item for case, item in cases.items() if case in chosen}

@@ -42,6 +42,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
         return {name: file.read(name) for name in file.namelist()}
 
 
+@pytest.mark.essential
 def test_the_wheel_holds_every_file_of_the_packages_and_no_other(wheel: dict[str, bytes]) -> None:
     sources = {
         str(path.relative_to((ROOT / package).parent))
@@ -98,6 +99,7 @@ def test_the_pins_are_versions_that_users_may_get() -> None:
     assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
 
 
+@pytest.mark.essential
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:
     """The modules of `export --gguf` are imported only once its extra is known to be there, and
     the logits processor only by vLLM."""

@@ -29,7 +29,10 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
+          fetch-depth: 11  # the tests of what the last ten commits changed are drawn first
           persist-credentials: false
+      # The checkout belongs to another user than the container's.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6

@@ -1,5 +1,6 @@
-# The tests of `.ci/run` with the newest Python, and the newest dependencies: once within the caps
-# of pyproject.toml, as a user gets them, and once without, to learn whether the caps can be raised.
+# All tests but the exhaustive ones, with the newest Python and the newest dependencies: once within
+# the caps of pyproject.toml, as a user gets them, and once without, to learn whether the caps can
+# be raised.
 name: Newest
 
 on:

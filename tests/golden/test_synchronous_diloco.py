@@ -167,6 +167,7 @@ def unflatten(fragment: Fragment, vector: npt.NDArray[np.float32]) -> Parameters
 
 @pytest.mark.parametrize("num_fragments", [1, 4])
 @pytest.mark.parametrize(("rule", "oracle"), [("mean", mean), ("rda", radial_directional)])
+@pytest.mark.essential
 def test_the_swarm_equals_synchronous_diloco_to_the_last_bit(
     num_fragments: int, rule: MergeRule, oracle: MergeTensor
 ) -> None:

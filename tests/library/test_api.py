@@ -35,6 +35,7 @@ def test_the_example_learns(capsys: pytest.CaptureFixture[str]) -> None:
     assert first > second > third
 
 
+@pytest.mark.essential
 def test_heavy_packages_are_imported_only_when_needed() -> None:
     program = """
 import sys, p2pdiloco

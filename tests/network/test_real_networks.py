@@ -132,6 +132,7 @@ def reach(status: JsonObject) -> str:
 # ---------------------------------------------------------------- two at home, one relay
 
 
+@pytest.mark.essential
 def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: LabSwarm) -> None:
     a, b = swarm.nodes["home-a"], swarm.nodes["home-b"]
     wait_until("the first to train", a.trains)

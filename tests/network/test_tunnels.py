@@ -119,6 +119,7 @@ async def until_direct(one: Host, other: Host) -> None:
     await until_asking(one, other, lambda: path(one, other) == path(other, one) == BY_TUNNEL)
 
 
+@pytest.mark.essential
 def test_ordinary_nats_go_direct_and_a_symmetric_one_is_relayed(homes: Homes) -> None:
     async def main() -> None:
         async with homes.running():

@@ -177,6 +177,7 @@ def test_a_node_that_only_serves_shows_nothing_of_training(page: Page, node: Ser
         expect(page.locator(part_of_training)).to_be_hidden()
 
 
+@pytest.mark.essential
 def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served) -> None:
     html = shows(page, node, EXTENDED)
     assert "<dt>Skipped steps</dt><dd>1,234" in html

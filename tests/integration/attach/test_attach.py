@@ -77,6 +77,7 @@ def can_count(model: Model) -> bool:
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.essential
 def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) -> None:
     p2pdiloco.new_run(Model(seed=0), tmp_path / "run.toml")
     with running(tmp_path) as run:

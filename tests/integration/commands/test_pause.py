@@ -82,6 +82,7 @@ def contributes(node: NodeProcess) -> JsonObject:
 
 
 @pytest.mark.parametrize("swarm", ALL, indirect=True)
+@pytest.mark.essential
 def test_a_node_pauses_takes_a_limit_and_leaves(
     swarm: Swarm, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -45,6 +45,7 @@ def started(stack: ExitStack, folder: Path, name: str, words: list[str]) -> Page
     return owner
 
 
+@pytest.mark.essential
 def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     tmp_path: Path,
 ) -> None:
@@ -95,6 +96,7 @@ def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDa
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_path: Path) -> None:
     paced = ("--pacing", "calibrated")
     with ExitStack() as stack:
@@ -112,6 +114,7 @@ def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_p
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_train_serves_an_adapter_that_is_mixed_by_gossip(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = serving_with_a_friend(stack, tmp_path, "--strategy", "gossip")
@@ -157,6 +160,7 @@ def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: 
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None:
     words = command(tmp_path, "--epochs", "1", "--out", str(tmp_path / "result"))
     with ExitStack() as stack:
@@ -172,6 +176,7 @@ def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
@@ -185,6 +190,7 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> Non
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
@@ -201,6 +207,7 @@ def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: 
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--device", "cuda:99"))
@@ -210,6 +217,7 @@ def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
     """The run must outlast several updates of the live line, which one epoch does not."""
     words, said = command(tmp_path, "--wait-for", "2", "--epochs", "40"), b""

@@ -118,6 +118,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[openai.OpenAI]:
         yield opened
 
 
+@pytest.mark.essential
 def test_the_model_is_listed(client: openai.OpenAI) -> None:
     [model] = client.models.list()
     assert (model.id, model.to_dict()["chats"]) == ("tiny", True)

@@ -79,6 +79,7 @@ def choice_of(node: NodeProcess, **body: object) -> JsonObject:
     return choice
 
 
+@pytest.mark.essential
 def test_a_training_node_answers(node: NodeProcess) -> None:
     choice = choice_of(node, seed=1, logprobs=0)
     assert choice["finish_reason"] == "length"

@@ -42,6 +42,7 @@ def stepped(node: NodeProcess) -> NodeProcess:
     return node
 
 
+@pytest.mark.essential
 def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
     assert swarm.first.spec.autoscales
     before = tiny_model().state_dict()

@@ -286,5 +286,6 @@ def test_all_ranks_read_the_blocks_that_were_dealt() -> None:
     on_two_ranks(_read_dealt_blocks)
 
 
+@pytest.mark.essential
 def test_what_befalls_one_rank_leaves_all_in_step() -> None:
     on_two_ranks(_meet_mishaps)

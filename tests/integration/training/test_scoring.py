@@ -73,6 +73,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.loopback
+@pytest.mark.essential
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
     found = asyncio.run(examine(chat.spec, chat.directory, chat.trained, EVERYTHING))
     assert len(found.samples) == 3 and not found.problem

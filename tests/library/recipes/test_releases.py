@@ -55,6 +55,7 @@ def test_the_defaults_of_the_spec_itself_are_those_of_every_release(release: str
 
 
 @pytest.mark.parametrize(("release", "defaults"), [("0.2.0", "0.2"), *SINCE_0_3])
+@pytest.mark.essential
 def test_a_new_run_gets_the_settings_of_its_release(release: str, defaults: str | None) -> None:
     runs = runs_of(release, keyed=defaults not in (None, "0.2"))
     assert {name.split()[0] for name in runs} == KINDS.keys()
@@ -66,6 +67,7 @@ def test_a_new_run_gets_the_settings_of_its_release(release: str, defaults: str 
     ("release", "defaults"),
     [("0.1.0", None), ("0.2.0", None), ("0.2.0", "0.2"), *SINCE_0_3],
 )
+@pytest.mark.essential
 def test_a_started_run_goes_on_with_its_file(release: str, defaults: str | None) -> None:
     for name, run in runs_of(release, keyed=defaults not in (None, "0.2")).items():
         assert differences(with_defaults(draft(name, defaults), run), run) == [], name

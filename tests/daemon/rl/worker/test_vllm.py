@@ -95,6 +95,7 @@ def by_the_rule(model: PreTrainedModel, request: Request) -> list[int]:
     return [choice.token for choice in tokens_by_the_rule(model, request)]
 
 
+@pytest.mark.essential
 def test_tokens_and_logprobs_are_the_rules_at_any_temperature(
     engine: VllmEngine, base: Path
 ) -> None:
