@@ -50,6 +50,6 @@ def write_checkpoint(folder: Path, model: PreTrainedModel | None = None) -> Path
     return folder
 
 
-def write_chats(path: Path) -> Path:
-    write_word_problems(path, 100)
+def write_chats(path: Path, count: int = 100) -> Path:
+    write_word_problems(path, count)
     return path

@@ -27,7 +27,9 @@ def run(*arguments: str | Path) -> None:
 def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
     """Runs `new` and `bootstrap`, and then deletes the owner's checkpoint and data."""
     owner = tmp_path / "owner"
-    model, chats = write_checkpoint(owner / "model"), write_chats(owner / "chats.jsonl")
+    model = write_checkpoint(owner / "model")
+    # A member evaluates once that takes a small share of its training time, so few chats are quick.
+    chats = write_chats(owner / "chats.jsonl", count=8)
     flags = ["--adapter", "lora", *getattr(request, "param", ())]
     flags += ["--end-tokens", "1000M"]  # a few epochs would be over before the second join
     run("new", tmp_path / "run.toml", "--model", model, "--data", chats, *flags)
