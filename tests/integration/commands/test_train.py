@@ -217,7 +217,6 @@ def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
     """The run must outlast several updates of the live line, which one epoch does not."""
     words, said = command(tmp_path, "--wait-for", "2", "--epochs", "40"), b""
