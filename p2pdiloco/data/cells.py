@@ -35,6 +35,17 @@ class NoText(str):
         return cell
 
 
+class Binary(NoText):
+    """Stands for a cell of binary data, which it keeps for a reader of pictures."""
+
+    data: bytes
+
+    def __new__(cls, data: bytes) -> Self:
+        cell = super().__new__(cls, "binary data", "a picture or other binary data")
+        cell.data = data
+        return cell
+
+
 class Unformatted(str):
     """The plain text of a cell whose number format, `code`, cannot be applied."""
 

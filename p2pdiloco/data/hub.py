@@ -45,14 +45,14 @@ def is_selection(split: str) -> bool:
     return "[" in split or split == "all"
 
 
-def selected_rows(name: str, data: DataSpec) -> Iterator[Row]:
+def selected_rows(name: str, data: DataSpec, *, keeps_pictures: bool = False) -> Iterator[Row]:
     """The rows of such a split. `datasets` has to count them, so it caches and parses them all."""
     import datasets
 
     with explained(f'data.dataset "{name}"'):
         dataset = datasets.load_dataset(name, data.dataset_config, split=data.split)
         table = dataset.with_format("arrow")
-        values = RowValues(dataset.features.arrow_schema)
+        values = RowValues(dataset.features.arrow_schema, keeps_pictures=keeps_pictures)
         rows = (row for batch in table.iter(BATCH_ROWS) for row in batch.to_pylist())
         for number, row in enumerate(rows, 1):
             yield f"{name}, row {number}", values.of(row)

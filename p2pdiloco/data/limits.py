@@ -8,6 +8,9 @@ CHUNK_BYTES = 1 << 18
 ROW_CHARACTERS_MAX = 1 << 24
 """A row is held in memory at once. This is four times the King James Bible."""
 
+PICTURE_BYTES_MAX = 1 << 26
+"""The size of a picture's file, or of a row with its embedded pictures. A photo has far less."""
+
 NESTING_MAX = 64
 """Levels of lists and objects in a row. The JSON schema of a tool has about ten."""
 
@@ -25,6 +28,10 @@ class NotDataError(UserError):
 
 class RowError(ValueError):
     """A row cannot be used. The message is the cause, without the place."""
+
+    subject = ""
+    """What in the row is at fault, such as a picture's name. A report groups rows by their cause,
+    and therefore shows this with the place."""
 
 
 class RowTooLargeError(RowError):

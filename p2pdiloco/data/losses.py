@@ -19,7 +19,7 @@ NOTABLE_SHARE = 0.1
 MOST = 0.5
 """The same for columns, files and empty rows, of which nearly all data has some to spare."""
 
-_ROW = re.compile(r", (line|row) \d+($| = )")
+_ROW = re.compile(r", (line|row) \d+($| = | \()")
 """The place of a row, unless that is in another split."""
 
 

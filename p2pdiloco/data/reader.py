@@ -64,14 +64,7 @@ def read_sources(
     start: int = 0,
 ) -> Iterator[tuple[int, Record]]:
     """Like `read_records` for `sources[start:]`, with the index of each record's source."""
-    if data.encoding is not None:
-        check_encoding(data.encoding)
-    records = _Reader(data, report, progress).numbered(sources, start)
-    if (first := next(records, None)) is None:
-        names = data.dataset or ", ".join(data.paths) or "data.paths"
-        raise UserError(f"{shown(names)}: there is nothing to train on{skipped_lines(report)}")
-    yield first
-    yield from records
+    yield from RecordReader(data, Shapes(data), report, progress).numbered(sources, start)
 
 
 def document_pieces(chunks: Iterable[str], origin: str) -> Iterator[Document]:
@@ -245,11 +238,24 @@ class FileReader(ABC, Generic[R]):
             self._report.warn("a table without known columns is trained on as plain text", place)
 
 
-class _Reader(FileReader[Record]):
-    def __init__(self, data: DataSpec, report: DataReport, progress: Progress | None) -> None:
-        super().__init__(data, Shapes(data), report, progress)
+class RecordReader(FileReader[Record]):
+    """Reads sources as documents and conversations."""
 
     def numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
+        """Yields the records of `sources[start:]`, each after the index of its source. Raises
+        UserError if there is none."""
+        data = self._data
+        if data.encoding is not None:
+            check_encoding(data.encoding)
+        records = self._numbered(sources, start)
+        first = next(records, None)
+        if first is None:
+            names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
+            raise UserError(f"{names}: there is nothing to train on{skipped_lines(self._report)}")
+        yield first
+        yield from records
+
+    def _numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         sizes = [source.num_bytes for source in sources]
         self._bytes_done, self._bytes_total = sum(sizes[:start]), sum(sizes)
         suspects = set() if self._data.dataset else _named_for_evaluation(sources)
@@ -263,7 +269,9 @@ class _Reader(FileReader[Record]):
         if source.kind == "kjv":
             return _king_james(source.name, self._report)
         if source.kind == "slice":
-            rows = selected_rows(source.name, self._data)
+            rows = selected_rows(
+                source.name, self._data, keeps_pictures=self._shapes.takes_pictures
+            )
             return self._from_rows(rows, str(self._data.dataset), "parsed by `datasets`")
         return super()._read(source)
 

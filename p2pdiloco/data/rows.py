@@ -60,7 +60,8 @@ COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assist
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
 )
-_PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
+PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
+"""Text that stands for a picture, a video or a recording."""
 
 
 class Shapes:
@@ -68,6 +69,9 @@ class Shapes:
 
     takes_any = False
     """Whether tables of unknown columns are parsed too."""
+
+    takes_pictures = False
+    """Whether the pictures that are embedded in a table are read."""
 
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
@@ -168,9 +172,10 @@ class RowConverter:
                 num_good += 1
                 continue
             except RowError as error:
-                pending.append((str(error), origin))
+                place = f"{origin} ({error.subject})" if error.subject else origin
+                pending.append((str(error), place))
                 num_bad += 1
-                first = first or f"{origin.removeprefix(self._place + ', ')}: {error}"
+                first = first or f"{place.removeprefix(self._place + ', ')}: {error}"
                 if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
                     break
                 continue
@@ -221,7 +226,7 @@ class RowConverter:
         if isinstance(record, Document):
             warnings += unused_beside_text(others, record.text, is_named=bool(self._shapes.named))
         else:
-            warnings += _unused_columns(others, record)
+            warnings += self._unused_columns(others, record)
         count_unseen(others, record, self._report.columns)
         for warning in dict.fromkeys(warnings):
             self._report.warn(warning, origin)
@@ -287,6 +292,17 @@ class RowConverter:
             if answered:
                 return answered
         return self._content(cells | {shape[-1]: cells[column]}, shape, chosen.origin, is_pair=True)
+
+    def _unused_columns(self, cells: Cells, conversation: Conversation) -> Iterator[str]:
+        """Yields the warnings. Raises RowError if the messages need one of these columns."""
+        if not cells:
+            return
+        contents = [str(message["content"]) for message in conversation.messages]
+        media = [name for name, value in cells.items() if is_media(name) and not is_blank(value)]
+        if media and not self._shapes.takes_pictures and any(map(PLACEHOLDER.search, contents)):
+            name = shown(media[0][:40])
+            raise RowError(f"its messages refer to column {name}, which is not text")
+        yield from unused_in_chat(cells, "column {}", contents)
 
     def _marks(self, cells: Cells, *, is_classified: bool) -> dict[str, bool]:
         """Returns a row's flags. Once a file has shown a label such as 2, its 0 and 1 are classes
@@ -374,13 +390,3 @@ def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
         first = cells[shape[0]]
         return holds_messages(first) or not isinstance(first, list | dict)
     return any(name in cells for name in REJECTED)
-
-
-def _unused_columns(cells: Cells, conversation: Conversation) -> Iterator[str]:
-    if not cells:
-        return
-    contents = [str(message["content"]) for message in conversation.messages]
-    media = [name for name, value in cells.items() if is_media(name) and not is_blank(value)]
-    if media and any(map(_PLACEHOLDER.search, contents)):
-        raise RowError(f"its messages refer to column {shown(media[0][:40])}, which is not text")
-    yield from unused_in_chat(cells, "column {}", contents)

@@ -123,7 +123,9 @@ class DataSpec(Section):
     @model_validator(mode="after")
     def _columns_make_a_row(self) -> Self:
         if self.chosen_column is None and self.rejected_column is None:
-            if (self.prompt_column in (None, ())) != (self.completion_column is None):
+            has_prompt = self.prompt_column not in (None, ())
+            answers_a_picture = bool(self.image_column and self.completion_column)
+            if has_prompt != (self.completion_column is not None) and not answers_a_picture:
                 raise ValueError(
                     "prompt_column and completion_column belong together: set both, or for "
                     "preference pairs, prompt_column with chosen_column and rejected_column"

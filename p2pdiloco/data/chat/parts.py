@@ -18,7 +18,7 @@ _TEXTS = ("text", "input_text", "output_text", "refusal")
 _THOUGHTS = ("thinking", "reasoning", "reasoning_text", "summary_text", "thought")
 _CALLS = ("tool_use", "tool_call", "function_call", "functioncall")
 _RESULTS = ("tool_result", "function_response", "functionresponse")
-_PICTURES = ("image", "image_url", "input_image")
+PICTURE_TYPES = ("image", "image_url", "input_image")
 _TEXT_KEYS = ("text", "value", "content", "thinking", "reasoning", "summary", "refusal")
 
 
@@ -58,7 +58,7 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
 
 def _is_part(value: JsonValue) -> bool:
     return isinstance(value, dict) and (
-        value.get("type") in (*_TEXTS, *_RESULTS, *_PICTURES)
+        value.get("type") in (*_TEXTS, *_RESULTS, *PICTURE_TYPES)
         or any(column_name(key) in _RESULTS for key in value)
     )
 

@@ -6,28 +6,45 @@ from typing import IO, Any
 from p2pdiloco.data.cells import Row, column_name
 from p2pdiloco.data.formats.arrow_values import BINARY, RowValues
 from p2pdiloco.data.formats.unpacking import UnpackedSize, damaged, seekable
-from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, TOO_LARGE
+from p2pdiloco.data.limits import (
+    CHUNK_BYTES,
+    PICTURE_BYTES_MAX,
+    ROW_CHARACTERS_MAX,
+    TOO_LARGE,
+    RowError,
+)
 from p2pdiloco.data.rows import Shapes
 from p2pdiloco.errors import UserError
 
 BATCH_ROWS = 32
 """Small, because each row may be a whole book."""
 
+PICTURE_BATCH_ROWS = 4
+"""Smaller still, because each row may hold several photos."""
+
+_TOO_MANY_BYTES = f"its pictures have more than {PICTURE_BYTES_MAX:,} bytes; scale them down"
+
 
 def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize) -> Iterator[Row]:
-    """Yields the rows. Columns that cannot matter are null, and pictures a note, both unread."""
+    """Yields the rows. Columns that cannot matter are null and unread. Unless the shapes take
+    pictures, those are unread too, and a note stands for them."""
     import pyarrow
 
     number = 0
+    row_bytes_max = PICTURE_BYTES_MAX if shapes.takes_pictures else ROW_CHARACTERS_MAX
     try:
         with seekable(stream) as file:
             for unread, values, batch in _batches(file, shapes, size):
                 batch.validate(full=True)
-                for row in _converted(batch):
+                for row in _converted(batch, row_bytes_max):
                     number += 1
-                    if row is None:
-                        raise UserError(f"{place}, row {number}: {TOO_LARGE}")
-                    yield f"{place}, row {number}", {**unread, **values.of(row)}
+                    origin = f"{place}, row {number}"
+                    if row is not None:
+                        yield origin, {**unread, **values.of(row)}
+                    elif shapes.takes_pictures:
+                        yield origin, RowError(_TOO_MANY_BYTES)
+                    else:
+                        raise UserError(f"{origin}: {TOO_LARGE}")
     except (pyarrow.ArrowException, OSError, ValueError, KeyError, OverflowError) as error:
         raise damaged(place, error) from error
 
@@ -37,15 +54,16 @@ def _batches(
 ) -> Iterator[tuple[dict[str, str | None], RowValues, Any]]:
     from pyarrow import ipc, parquet
 
+    num_rows = PICTURE_BATCH_ROWS if shapes.takes_pictures else BATCH_ROWS
     magic = file.read(4)
     file.seek(0)
     if magic == b"PAR1":
         table = parquet.ParquetFile(file, buffer_size=CHUNK_BYTES, pre_buffer=False)
         wanted, unread = _columns(table.schema_arrow, shapes)
-        values = RowValues(table.schema_arrow)
+        values = RowValues(table.schema_arrow, keeps_pictures=shapes.takes_pictures)
         for group in range(table.num_row_groups):
             size.declare(table.metadata.row_group(group).total_byte_size)
-            for batch in table.iter_batches(BATCH_ROWS, [group], wanted, use_threads=False):
+            for batch in table.iter_batches(num_rows, [group], wanted, use_threads=False):
                 yield unread, values, batch
         return
     options = ipc.IpcReadOptions(use_threads=False)
@@ -55,31 +73,32 @@ def _batches(
     else:
         reader = batches = ipc.open_stream(file, options=options)
     wanted, unread = _columns(reader.schema, shapes)
-    values = RowValues(reader.schema)
+    values = RowValues(reader.schema, keeps_pictures=shapes.takes_pictures)
     for batch in batches:
         size.add(batch.get_total_buffer_size())
-        for start in range(0, len(batch), BATCH_ROWS):
-            yield unread, values, batch.select(wanted).slice(start, BATCH_ROWS)
+        for start in range(0, len(batch), num_rows):
+            yield unread, values, batch.select(wanted).slice(start, num_rows)
 
 
 def _columns(schema: Any, shapes: Shapes) -> tuple[list[str], dict[str, str | None]]:
     """Returns the columns to read, and what stands for a column that is not read."""
     wanted: list[str] = []
     unread: dict[str, str | None] = dict.fromkeys(schema.names)
+    takes_any_binary = shapes.takes_any and shapes.takes_pictures
     for name, kind in zip(schema.names, map(str, schema.types), strict=True):
-        if "binary" in kind and column_name(name) not in shapes.columns:
+        if "binary" in kind and not (takes_any_binary or column_name(name) in shapes.columns):
             unread[name] = BINARY if shapes.reads(name) else None
         elif shapes.reads(name) or kind in ("bool", "string", "large_string"):
             wanted.append(name)
     return wanted, unread
 
 
-def _converted(batch: Any) -> Iterator[Any]:
+def _converted(batch: Any, row_bytes_max: int) -> Iterator[Any]:
     """Yields the rows as Python values, and None for one that is too large."""
-    if batch.nbytes <= ROW_CHARACTERS_MAX:
+    if batch.nbytes <= row_bytes_max:
         yield from batch.to_pylist(maps_as_pydicts="strict")
     elif len(batch) == 1:
         yield None
     else:
         for index in range(len(batch)):
-            yield from _converted(batch.slice(index, 1))
+            yield from _converted(batch.slice(index, 1), row_bytes_max)

@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -12,7 +13,7 @@ from uuid import UUID
 import numpy as np
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import ClassNumber, NoText, Unformatted, parse_json
+from p2pdiloco.data.cells import Binary, ClassNumber, NoText, Unformatted, parse_json
 from p2pdiloco.data.limits import RowError
 
 BINARY = NoText("binary data", "a picture or other binary data")
@@ -25,12 +26,13 @@ _Convert = Callable[[Any], Any]
 
 class RowValues:
     """Converts the rows of one table. The text of a value never depends on other rows, so that
-    all shards spell it alike."""
+    all shards spell it alike. If it `keeps_pictures`, binary values become `Binary` cells."""
 
-    def __init__(self, schema: Any) -> None:
+    def __init__(self, schema: Any, *, keeps_pictures: bool = False) -> None:
         features = _features(schema)
         self._converters = {
-            field.name: _column_converter(field.type, features.get(field.name)) for field in schema
+            field.name: _column_converter(field.type, features.get(field.name), keeps_pictures)
+            for field in schema
         }
         for name, dtype in _periods(schema).items():
             self._converters[name] = partial(_ordinal, dtype)
@@ -47,13 +49,13 @@ class RowValues:
             return NoText(BINARY, str(error))
 
 
-def _column_converter(kind: Any, feature: Any) -> _Convert:
+def _column_converter(kind: Any, feature: Any, keeps_pictures: bool) -> _Convert:
     """Like `_converter`, but knows that pandas stores a column of dates as timestamps."""
     from pyarrow import types
 
     if types.is_timestamp(kind) and kind.tz is None:
         return _without_midnight
-    return _converter(kind, feature)
+    return _converter(kind, feature, keeps_pictures)
 
 
 def _without_midnight(moment: datetime) -> str:
@@ -82,7 +84,7 @@ def _ordinal(dtype: str, number: int) -> Unformatted:
     return Unformatted(str(number), dtype)
 
 
-def _converter(kind: Any, feature: Any) -> _Convert:
+def _converter(kind: Any, feature: Any, keeps_pictures: bool) -> _Convert:
     """Returns the function for the values, other than null, of an Arrow type and its feature."""
     from pyarrow import types
 
@@ -91,15 +93,23 @@ def _converter(kind: Any, feature: Any) -> _Convert:
             return partial(_class_number, names)
         case {"_type": "Json"}:
             return _from_json
+        case {"_type": "Image"} if keeps_pictures:
+            pass  # It is a struct of the picture's bytes and path.
         case {"_type": str(name)} if name in _MEDIA:
             return _refuse_media
+    if keeps_pictures and str(kind) in ("binary", "large_binary", "binary_view"):
+        return _text_or_binary
     if types.is_dictionary(kind):
-        return _converter(kind.value_type, feature)
+        return _converter(kind.value_type, feature, keeps_pictures)
     if types.is_struct(kind):
-        fields = {f.name: _converter(f.type, _feature_of_field(feature, f.name)) for f in kind}
+        fields = {
+            f.name: _converter(f.type, _feature_of_field(feature, f.name), keeps_pictures)
+            for f in kind
+        }
         return partial(_struct, fields)
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        return partial(_list, _converter(kind.value_type, _feature_of_items(feature)))
+        convert_item = _converter(kind.value_type, _feature_of_items(feature), keeps_pictures)
+        return partial(_list, convert_item)
     if types.is_float32(kind) or types.is_float16(kind):
         return partial(_shortest, np.float32 if types.is_float32(kind) else np.float16)
     return _plain
@@ -130,6 +140,14 @@ def _from_json(value: Any) -> Any:
 
 def _refuse_media(_value: object) -> None:
     raise RowError(BINARY.content)
+
+
+def _text_or_binary(value: bytes) -> str:
+    """Some programs store text in binary columns. Text has no zero byte, unlike a picture."""
+    if 0 not in value:
+        with suppress(UnicodeDecodeError):
+            return value.decode()
+    return Binary(value)
 
 
 def _struct(fields: dict[str, _Convert], value: dict[str, Any]) -> dict[str, Any]:

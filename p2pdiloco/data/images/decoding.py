@@ -40,15 +40,21 @@ class Decoded:
     """Set if `pipeline` would read the file differently."""
 
 
-def decode_image(content: Path | bytes, name: str = "") -> Decoded:
-    """Raises RowError with the cause. Of an animation, the first frame is taken."""
+def decode_image(
+    content: Path | bytes, name: str = "", *, side_needed: int | None = None
+) -> Decoded:
+    """Raises RowError with the cause. Of an animation, the first frame is taken.
+
+    With `side_needed`, a large JPEG may be decoded at a fraction of its size, which is much faster.
+    Its longest side then still has at least so many pixels.
+    """
     try:
         file = content.open("rb") if isinstance(content, Path) else io.BytesIO(content)
     except OSError as error:
         raise RowError(f"a file that cannot be read ({error.strerror})") from error
     with file:
         try:
-            return _decoded(file)
+            return _decoded(file, side_needed)
         except RowError:
             raise
         except UnidentifiedImageError:
@@ -59,13 +65,16 @@ def decode_image(content: Path | bytes, name: str = "") -> Decoded:
             raise RowError(_DAMAGED) from error
 
 
-def _decoded(file: IO[bytes]) -> Decoded:
+def _decoded(file: IO[bytes], side_needed: int | None) -> Decoded:
     image: Image.Image = Image.open(file, formats=FORMATS)
     kind = "JPEG" if image.format == "MPO" else str(image.format)
     if image.width * image.height > PIXELS_MAX:
         raise RowError(_TOO_LARGE)
     if max(image.size) > ASPECT_RATIO_MAX * min(image.size):
         raise RowError(f"an image that is more than {ASPECT_RATIO_MAX} times as long as it is wide")
+    if side_needed is not None:
+        is_wide = image.width >= image.height
+        image.draft(None, (side_needed, 1) if is_wide else (1, side_needed))
     ImageOps.exif_transpose(image, in_place=True)
     if image.mode.startswith(("I", "F")):
         return Decoded(_in_8_bits(image).convert("RGB"), kind, _DEEP)

@@ -1,0 +1,120 @@
+"""Reads a spec's data as chats with pictures, one row at a time."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import IO
+
+from p2pdiloco.data.cells import Row
+from p2pdiloco.data.formats.unpacking import UnpackedSize
+from p2pdiloco.data.images.folders import is_named_like_image
+from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.pictures.chat import PictureChat
+from p2pdiloco.data.pictures.references import PictureFiles
+from p2pdiloco.data.pictures.rows import PictureRowConverter, PictureShapes
+from p2pdiloco.data.reader import RecordReader
+from p2pdiloco.data.records import DataReport, Progress, Record
+from p2pdiloco.data.sources import Source, list_sources
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+DEFAULT_QUESTION = "Describe this picture."
+"""What the model is asked about the pictures of a table that has no questions."""
+
+
+def read_picture_chats(
+    data: DataSpec,
+    base: Path,
+    report: DataReport,
+    progress: Progress | None = None,
+    *,
+    side_max: int,
+    question: str | None = None,
+) -> Iterator[PictureChat]:
+    """Yields the chats lazily, in file order. The spec's relative paths begin at `base`.
+
+    Pictures are scaled to a longest side of at most `side_max` pixels. `question` replaces
+    `DEFAULT_QUESTION`. Rows that are left out are noted in `report`. UserError is raised if most
+    rows of a file are unusable, or if there is no chat at all.
+    """
+    sources = list_picture_sources(data, base, report)
+    numbered = read_picture_sources(
+        sources, data, report, progress, side_max=side_max, question=question
+    )
+    for _, chat in numbered:
+        yield chat
+
+
+def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
+    """Returns the data files. The pictures that lie among them are read when a row names them."""
+    sources = list_sources(data, base, report)
+    data_files = [source for source in sources if not is_named_like_image(source.name)]
+    if sources and not data_files:
+        names = shown(data.dataset or ", ".join(data.paths))
+        raise UserError(
+            f"{names}: there are only pictures, and no table or chats that say what to learn about "
+            'them; add such a file, or classify a folder per class with task = "vision"'
+        )
+    return data_files
+
+
+def read_picture_sources(
+    sources: Sequence[Source],
+    data: DataSpec,
+    report: DataReport,
+    progress: Progress | None = None,
+    start: int = 0,
+    *,
+    side_max: int,
+    question: str | None = None,
+) -> Iterator[tuple[int, PictureChat]]:
+    """Like `read_picture_chats` for `sources[start:]`, with the index of each chat's source."""
+    shapes = PictureShapes(data, question or DEFAULT_QUESTION)
+    reader = _PictureReader(data, shapes, report, progress, side_max)
+    for index, chat in reader.numbered(sources, start):
+        assert isinstance(chat, PictureChat)
+        yield index, chat
+
+
+class _PictureReader(RecordReader):
+    _shapes: PictureShapes
+
+    def __init__(
+        self,
+        data: DataSpec,
+        shapes: PictureShapes,
+        report: DataReport,
+        progress: Progress | None,
+        side_max: int,
+    ) -> None:
+        super().__init__(data, shapes, report, progress)
+        self._side_max = side_max
+        self._folder: Path | None = None
+        """Where the paths in the current file begin, or None if they may not be followed."""
+
+    def _read(self, source: Source) -> Iterator[Record]:
+        if source.kind == "kjv":
+            raise UserError("the built-in text has no pictures; name your files in data.paths")
+        self._folder = _folder_of(source)
+        return super()._read(source)
+
+    def _archive(
+        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+    ) -> Iterator[Record]:
+        self._folder = None
+        return super()._archive(file, place, size, layers)
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        files = PictureFiles(self._folder, self._side_max)
+        return PictureRowConverter(self._shapes, files, self._report, place, how).records(rows)
+
+    def _check_plain_text(self, head: str, place: str) -> None:
+        raise NotDataError(place, "plain text, and not chats or a table with the expected columns")
+
+
+def _folder_of(source: Source) -> Path | None:
+    """Returns the folder of a local file or dataset, and None for data on the hub."""
+    path = Path(source.name)
+    if source.kind == "file":
+        return path.parent
+    return path if source.kind == "slice" and path.is_dir() else None

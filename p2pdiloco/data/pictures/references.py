@@ -1,0 +1,168 @@
+"""Finds the file or the bytes that a row gives for a picture. Nothing is ever downloaded.
+
+A *reference* is the value with which a row gives one picture: a path, a data URL, embedded bytes,
+or an object that holds one of these.
+"""
+
+import ast
+import base64
+import os
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import Binary, NoText, abridged, column_name, is_blank, structured
+from p2pdiloco.data.images.folders import is_named_like_image
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.pictures.picture import Picture, load_picture
+
+PATH_CHARACTERS_MAX = 4096
+"""No file system takes a longer path."""
+
+NAME_CHARACTERS_SHOWN = 120
+"""A message shows this much of a path or URL."""
+
+SUBFOLDER = "images"
+"""Data in LLaVA's format often names its pictures relative to such a folder beside the file."""
+
+_KEYS = (
+    *("bytes", "data", "image", "image_url", "url", "path"),
+    *("source", "inline_data", "inlinedata"),
+)
+"""The keys under which an object holds a reference. Embedded bytes come before their old path."""
+
+_URL = re.compile(r"(?!file:)[a-z][a-z\d+.-]{1,20}://", re.IGNORECASE)
+_FILE_URL = re.compile(r"file://(localhost)?", re.IGNORECASE)
+_DATA_URL = re.compile(r"data:[^,]{0,200};base64,", re.IGNORECASE)
+_BARE_BASE64 = re.compile(r"iVBORw0KGgo|/9j/[24]|UklGR[\w+/]{6}XRUJQ|R0lGOD[dl]h")
+"""The beginnings of PNG, JPEG, WebP and GIF files in Base64."""
+_SIGNATURE = re.compile(rb"(?s)\x89PNG|\xff\xd8\xff|RIFF....WEBP|GIF8|BM|II\*|MM.\*|....ftypavif")
+"""The beginnings of the usual picture files."""
+_JSON_LIST = re.compile(r'\s*\[\s*["\]]')
+_PYTHON_LIST = re.compile(r"\s*\[\s*'")
+
+
+class PictureFiles:
+    """Loads the pictures of one data file.
+
+    `folder` is that file's folder. It is None for data in an archive or on the hub, whose paths do
+    not refer to this machine.
+    """
+
+    def __init__(self, folder: Path | None, side_max: int) -> None:
+        self._folder = folder
+        self._side_max = side_max
+
+    def load(self, reference: JsonValue) -> Picture:
+        """Raises RowError with the cause, and with the picture's name as its subject."""
+        name = _name(reference)
+        try:
+            return load_picture(self._content(reference), self._side_max, name)
+        except RowError as cause:
+            error = RowError(f"its picture is {cause}")
+            error.subject = shown(abridged(name, NAME_CHARACTERS_SHOWN))
+            raise error from cause
+
+    def _content(self, reference: JsonValue) -> Path | bytes:
+        value = unwrapped(reference)
+        if isinstance(value, Binary):
+            return value.data
+        if not isinstance(value, str) or isinstance(value, NoText) or is_blank(value):
+            raise RowError("not given as a path, a data URL or embedded bytes")
+        text = value.strip()
+        if is_url(text):
+            raise RowError("a URL, which is never fetched; download it, and give its path")
+        if _is_inline(text):
+            return _from_base64(text)
+        return self._file(text)
+
+    def _file(self, written: str) -> Path:
+        if self._folder is None:
+            raise RowError(
+                "a path, which is not followed from an archive or the hub; unpack or download the "
+                "data first"
+            )
+        for name in _spellings(written):
+            for folder in (self._folder, self._folder / SUBFOLDER):
+                if os.path.isfile(folder / name):
+                    return folder / name
+        raise RowError("missing; a relative path begins at the folder of the data file")
+
+
+def listed_references(cell: JsonValue) -> list[JsonValue]:
+    """Returns the references in a cell of the picture column, which has one or a list of them."""
+    if isinstance(cell, str) and _JSON_LIST.match(cell):
+        cell = structured(cell, "the list of pictures")
+    elif isinstance(cell, str) and _PYTHON_LIST.match(cell):
+        cell = _from_python_list(cell)
+    if isinstance(cell, list):
+        return cell
+    return [] if is_blank(cell) else [cell]
+
+
+def unwrapped(reference: JsonValue) -> JsonValue:
+    """Returns the path, URL or bytes inside an object, or None if the object has none."""
+    if not isinstance(reference, dict):
+        return reference
+    fields = {column_name(key): value for key, value in reference.items()}
+    values = (unwrapped(fields.get(key)) for key in _KEYS)
+    return next((value for value in values if not is_blank(value)), None)
+
+
+def is_url(text: str) -> bool:
+    return bool(_URL.match(text))
+
+
+def looks_like_picture(reference: JsonValue) -> bool:
+    """Tells from the value alone whether it gives a picture. No file is opened."""
+    value = unwrapped(reference)
+    if isinstance(value, Binary):
+        return bool(_SIGNATURE.match(value.data))
+    if not isinstance(value, str):
+        return False
+    text = value.strip()
+    if _is_inline(text):
+        return not text.startswith(("data:audio", "data:video"))
+    path = text.partition("?")[0] if is_url(text) else text
+    return len(path) <= PATH_CHARACTERS_MAX and "\n" not in path and is_named_like_image(path)
+
+
+def _name(reference: JsonValue) -> str:
+    """Returns the path or URL of a picture for messages, or "" if it has only its content."""
+    value = unwrapped(reference)
+    if isinstance(value, Binary) and isinstance(reference, dict):
+        value = reference.get("path")
+    if not isinstance(value, str) or isinstance(value, NoText) or _is_inline(value.strip()):
+        return ""
+    return value.strip()
+
+
+def _is_inline(text: str) -> bool:
+    return bool(_DATA_URL.match(text) or _BARE_BASE64.match(text))
+
+
+def _from_base64(text: str) -> bytes:
+    encoded = "".join(text.rpartition(",")[2].split())
+    padding = "=" * (-len(encoded) % 4)
+    try:
+        return base64.b64decode(encoded + padding, validate=True)
+    except ValueError as error:
+        raise RowError("inline data that is not valid Base64") from error
+
+
+def _spellings(written: str) -> list[str]:
+    """Returns the path as it is written, and then as Windows would understand it."""
+    scheme = _FILE_URL.match(written)
+    path = unquote(written[scheme.end() :]) if scheme else written
+    return [path, path.replace("\\", "/")]
+
+
+def _from_python_list(text: str) -> list[JsonValue]:
+    """Parses a list of paths as pandas writes it into a CSV file."""
+    try:
+        return [str(item) for item in ast.literal_eval(text.strip())]
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError) as error:
+        raise RowError("the list of pictures cannot be parsed; write it as JSON") from error

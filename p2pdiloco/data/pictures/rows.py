@@ -1,0 +1,114 @@
+"""Turns a row into a conversation with its pictures."""
+
+from collections.abc import Collection
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import column_name
+from p2pdiloco.data.chat.conversations import Cells
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.pictures.chat import PictureChat
+from p2pdiloco.data.pictures.placement import Placement
+from p2pdiloco.data.pictures.references import PictureFiles, listed_references
+from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.rows import RowConverter, Shapes
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+PICTURE_COLUMNS = ("images", "image")
+"""The names that the formats of TRL, LLaMA-Factory and LLaVA give the column of pictures."""
+
+_NAME_THE_COLUMNS = (
+    "for a table of pictures, name its columns in data.image_column and data.completion_column, "
+    "and in data.prompt_column if it has questions"
+)
+_NO_PAIRS = "preference pairs with pictures are not supported"
+
+
+class PictureShapes(Shapes):
+    """The columns of a chat with pictures, or of a table of pictures and their answers.
+
+    In a table without questions, the picture column is the prompt column, and `question` its text.
+    """
+
+    takes_pictures = True
+
+    def __init__(self, data: DataSpec, question: str) -> None:
+        self.is_table = bool(data.image_column and data.completion_column)
+        """Whether every row must have a picture. Chats may be mixed with those of text only."""
+        self.question = question if self.is_table and not data.prompt_column else ""
+        prompt = data.image_column if self.question else data.prompt_column
+        super().__init__(data.model_copy(update={"prompt_column": prompt, "class_names": True}))
+        self.pictures = (column_name(data.image_column),) if data.image_column else PICTURE_COLUMNS
+        self.columns.update(self.pictures)
+        if data.image_column and self.pictures[0] in _text_columns(data):
+            raise UserError(
+                "data.image_column must name another column than data.prompt_column, "
+                "data.completion_column and data.messages_column"
+            )
+
+    def mismatch(self, names: Collection[str]) -> str:
+        if self.named:
+            return super().mismatch(names)
+        found = shown(", ".join(names)[:200]) or "none"
+        return f"the columns ({found}) hold no chat that is recognized; {_NAME_THE_COLUMNS}"
+
+    def picture_column(self, cells: Cells) -> str | None:
+        """Returns the row's picture column. Of several, it is the first that has a picture."""
+        present = [name for name in self.pictures if name in cells]
+        filled = [name for name in present if listed_references(cells[name])]
+        return next(iter(filled or present), None)
+
+
+class PictureRowConverter(RowConverter):
+    """Converts the rows of one file. A row with an unusable picture counts as a bad row."""
+
+    _shapes: PictureShapes
+
+    def __init__(
+        self, shapes: PictureShapes, files: PictureFiles, report: DataReport, place: str, how: str
+    ) -> None:
+        super().__init__(shapes, report, place, how)
+        self._files = files
+
+    def _record(self, row: JsonValue | RowError, origin: str) -> PictureChat:
+        cells = self._cells(row)
+        column = self._shapes.picture_column(cells)
+        listed: list[JsonValue] = []
+        if column is not None:
+            listed = listed_references(cells[column])
+            cells[column] = self._shapes.question
+        placement = Placement()
+        tagged = {name: placement.tagged(cell) for name, cell in cells.items()}
+        chat = super()._record(tagged, origin)
+        if not isinstance(chat, Conversation):
+            raise RowError(f"it is plain text and not a chat; {_NAME_THE_COLUMNS}")
+        if self._shapes.is_table and not (listed or placement.has_parts):
+            raise RowError(f"column {shown(self._shapes.pictures[0])} is missing or empty")
+        placed = placement.place(chat.messages, listed)
+        pictures = tuple(self._files.load(reference) for reference in placed.references)
+        for warning in placed.warnings:
+            self._report.warn(warning, origin)
+        return PictureChat(
+            messages=placed.messages,
+            origin=origin,
+            tools=chat.tools,
+            context_turns=chat.context_turns,
+            context_parts=chat.context_parts,
+            rejected=_NO_PAIRS if chat.rejected else None,
+            pictures=pictures,
+        )
+
+    def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
+        """Counts the picture column, which `_record` has emptied, among those that are used."""
+        extras = super()._extras(cells, shape)
+        emptied = [name for name in self._shapes.pictures if cells.get(name) == ""]
+        return extras + [name for name in emptied if name not in (*extras, *shape)]
+
+
+def _text_columns(data: DataSpec) -> list[str]:
+    """Returns the columns that the spec names for text."""
+    prompts = data.prompt_column if isinstance(data.prompt_column, tuple) else [data.prompt_column]
+    names = [*prompts, data.completion_column, data.messages_column]
+    return [column_name(name) for name in names if name]
