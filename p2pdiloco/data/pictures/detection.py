@@ -48,6 +48,8 @@ def find_pictures(data: DataSpec, base: Path, named: Keys | None = None) -> Pict
     folder of nothing but pictures, and data that cannot be read, give None.
     """
     named = named or {}
+    if "text_column" in named:  # The owner wants plain text to be learnt.
+        return None
     if named.get("header") is False:
         data = data.model_copy(update={"header": False})
     for sample in sample_files(data, base):

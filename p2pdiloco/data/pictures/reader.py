@@ -8,7 +8,7 @@ from p2pdiloco.data.cells import Row
 from p2pdiloco.data.formats.unpacking import UnpackedSize
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.limits import NotDataError
-from p2pdiloco.data.paths import shown
+from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.pictures.chat import PictureChat
 from p2pdiloco.data.pictures.references import PictureFiles
 from p2pdiloco.data.pictures.rows import PictureRowConverter, PictureShapes
@@ -54,6 +54,7 @@ def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list
         raise UserError(
             f"{names}: there are only pictures, and no table or chats that say what to learn about "
             'them; add such a file, or classify a folder per class with task = "vision"'
+            f"{skipped_lines(report)}"
         )
     return data_files
 

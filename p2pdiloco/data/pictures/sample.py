@@ -150,8 +150,9 @@ def _first_picture(cell: JsonValue, *, is_expected: bool) -> str | None:
         references = listed_references(cell)
     except RowError:  # It is a text that merely begins like a list.
         return None
-    if references and (is_expected or looks_like_picture(references[0])):
-        return str(unwrapped(references[0]))
+    first = unwrapped(references[0]) if references else None
+    if isinstance(first, str) and first.strip() and (is_expected or looks_like_picture(first)):
+        return str(first)
     return None
 
 
