@@ -99,7 +99,9 @@ class Placement:
     def _tagged_message(self, message: JsonValue) -> JsonValue:
         if not isinstance(message, dict):
             return message
-        fields = {column_name(key): value for key, value in message.items() if value is not None}
+        fields: Message = {
+            column_name(key): value for key, value in message.items() if value is not None
+        }
         key = next((key for key in _CONTENT_KEYS if key in fields), "content")
         content = fields.get(key, [])
         # Ollama lists the pictures of a message beside its content.
