@@ -18,10 +18,10 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.examples import Encoder, choose_encoder, nonempty
-from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport, Example, Progress, Record
 from p2pdiloco.data.segments import Position, SegmentLog
-from p2pdiloco.data.sources import list_sources, require_within_limit
+from p2pdiloco.data.sources import require_within_limit
+from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizer import is_byte_tokenizer
 from p2pdiloco.data.validation import Validation
 from p2pdiloco.registry import DataFormat
@@ -50,12 +50,15 @@ class Preparation:
         folder: Path | None = None,
     ) -> None:
         self._data, self._task, self._tokenizer, self._report = data, task, tokenizer, report
-        self._sources = list_sources(data, base, report)
-        self.validation = Validation(data, base) if data.eval_paths else None
+        self._reader = reader_for(task, data, tokenizer)
+        self._sources = self._reader.sources(base, report)
+        self.validation = Validation(data, base, task, tokenizer) if data.eval_paths else None
         if self.validation:
             self._sources = self.validation.without_its_files(self._sources, report)
         require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
-        self._log = SegmentLog(folder, self._key()) if folder else None
+        self._log: SegmentLog | None = None
+        if folder and self._reader.saves_segments:
+            self._log = SegmentLog(folder, self._key())
         self._position = Position()
 
     def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
@@ -69,7 +72,7 @@ class Preparation:
 
     def _records(self, meter: "_Meter", start: int = 0) -> Iterator[tuple[int, Record]]:
         report = self._report
-        for index, record in read_sources(self._sources, self._data, report, meter.on_bytes, start):
+        for index, record in self._reader.records(self._sources, report, meter.on_bytes, start):
             if not (self.validation and self.validation.leaves_out(record, report)):
                 yield index, record
 

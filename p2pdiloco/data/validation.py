@@ -11,9 +11,9 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.examples import to_examples
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.reader import read_sources
-from p2pdiloco.data.records import DataReport, Document, Example, Record
-from p2pdiloco.data.sources import Source, file_sources
+from p2pdiloco.data.records import DataReport, Example, Record
+from p2pdiloco.data.sources import Source
+from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
@@ -26,18 +26,27 @@ _SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "train")
 
 
 class Validation:
-    """Reads the files at once, and raises UserError if they have no rows."""
+    """Reads the files at once, and raises UserError if they have no rows. They are read as text,
+    unless the `task` has a reader of its own, which may need the `tokenizer`."""
 
-    def __init__(self, data: DataSpec, base: Path) -> None:
+    def __init__(
+        self,
+        data: DataSpec,
+        base: Path,
+        task: DataFormat | None = None,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> None:
         errors = []
         for split in _SPLITS:
             self.report = DataReport()
             own = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
             self._data = data.model_copy(update=own)
+            self._reader = reader_for(task, self._data, tokenizer)
             try:
                 with _naming_the_key():
-                    self.sources = file_sources(data.eval_paths, base, self.report, split)
-                    self._origins = {_digest(r): r.origin for r in self._records(DataReport())}
+                    self.sources = self._reader.files(base, self.report)
+                    records = self._records(DataReport())
+                    self._origins = {self._digest(each): each.origin for each in records}
                 return
             except UserError as error:
                 errors.append(error)
@@ -61,7 +70,7 @@ class Validation:
 
     def leaves_out(self, record: Record, report: DataReport) -> bool:
         """Returns whether a record of the training data is one of ours, and reports it if so."""
-        if origin := self._origins.get(_digest(record)):
+        if origin := self._origins.get(self._digest(record)):
             report.skip("a copy of a row in data.eval_paths", f"{record.origin} = {origin}")
         return bool(origin)
 
@@ -72,10 +81,14 @@ class Validation:
             yield from to_examples(records, self._data, task, tokenizer, self.report)[1]
 
     def _records(self, report: DataReport) -> Iterator[Record]:
-        records = (record for _, record in read_sources(self.sources, self._data, report))
+        records = (record for _, record in self._reader.records(self.sources, report))
         yield from islice(records, RECORDS_MAX)
         if beyond := next(records, None):
             report.skip(f"all after the first {RECORDS_MAX:,} rows", beyond.origin)
+
+    def _digest(self, record: Record) -> bytes:
+        text = json.dumps(self._reader.identity(record), sort_keys=True)
+        return blake2b(text.encode(), digest_size=16).digest()
 
 
 @contextmanager
@@ -84,8 +97,3 @@ def _naming_the_key() -> Iterator[None]:
         yield
     except UserError as error:
         raise UserError(f"data.eval_paths (--eval-data): {error}") from error
-
-
-def _digest(record: Record) -> bytes:
-    content = record.text.strip() if isinstance(record, Document) else record.messages
-    return blake2b(json.dumps(content, sort_keys=True).encode(), digest_size=16).digest()

@@ -21,9 +21,9 @@ from p2pdiloco.spec.section import Section
 PACKAGE_TASKS_PROTOCOL_VERSION = 10
 """The first protocol whose nodes know tasks from installed packages, and [task_options]."""
 
-RowShape: TypeAlias = Literal["documents", "chats", "pairs", "images"]
-"""What one row of a task's data holds. "pairs" have a chosen and a rejected answer, and "images"
-have a class."""
+RowShape: TypeAlias = Literal["documents", "chats", "pairs", "pictures", "images"]
+"""What one row of a task's data holds. "pairs" have a chosen and a rejected answer, "pictures" are
+chats about pictures, and "images" have a class."""
 
 _RunSpec: TypeAlias = Any
 """Stands for `RunSpec`, whose module imports this one."""
@@ -36,6 +36,9 @@ class TaskTraits:
     The defaults are those of a causal language model that learns from data.
     """
 
+    reader: str | None = None
+    """The "module:name" of a subclass of `data.task_reader.TaskReader`, if the task's records are
+    more than documents and conversations of text."""
     encoder: str | None = None
     """The "module:name" of the `data.examples.Encoder` that turns records into its examples."""
     marks_answers: bool = False
@@ -92,6 +95,11 @@ class TaskTraits:
     def imitates_answers(self) -> bool:
         """Whether an example shows the one answer that the model is to give."""
         return self.marks_answers and self.num_sequences == 1
+
+    @property
+    def takes_pictures(self) -> bool:
+        """Whether examples have pictures, which the model's frozen tower encodes."""
+        return self.pipeline_tag == "image-text-to-text"
 
     @property
     def classifies_images(self) -> bool:

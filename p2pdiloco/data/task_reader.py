@@ -1,0 +1,58 @@
+"""How a task finds and reads its files. A task names its reader in `TaskTraits.reader`."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from pydantic import JsonValue
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.reader import read_sources
+from p2pdiloco.data.records import DataReport, Document, Progress, Record
+from p2pdiloco.data.sources import Source, file_sources, list_sources
+from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.traits import TRAITS
+
+
+class TaskReader:
+    """Reads documents and conversations. A task with other records has a subclass."""
+
+    saves_segments = True
+    """Whether the task's examples are only tokens, which `segments.py` can save for a restart."""
+
+    rows_surveyed = 10_000
+    """The rows to which a new draft is fitted. Reading them takes about a second."""
+
+    def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._data = data
+
+    def sources(self, base: Path, report: DataReport) -> list[Source]:
+        """Lists the training data, whose relative paths begin at `base`."""
+        return list_sources(self._data, base, report)
+
+    def files(self, base: Path, report: DataReport) -> list[Source]:
+        """Lists the files of `data.paths`, whatever the data's source is."""
+        return file_sources(self._data.paths, base, report, self._data.split)
+
+    def records(
+        self,
+        sources: Sequence[Source],
+        report: DataReport,
+        progress: Progress | None = None,
+        start: int = 0,
+    ) -> Iterator[tuple[int, Record]]:
+        """Yields the records of `sources[start:]`, each after the index of its source."""
+        return read_sources(sources, self._data, report, progress, start)
+
+    def identity(self, record: Record) -> JsonValue:
+        """Returns a value that two records share only if one is a copy of the other."""
+        return record.text.strip() if isinstance(record, Document) else list(record.messages)
+
+
+def reader_for(
+    task: DataFormat | None, data: DataSpec, tokenizer: PreTrainedTokenizerBase | None
+) -> TaskReader:
+    """Returns the task's reader. Data whose task is still to be guessed is read as text."""
+    path = TRAITS[task].reader if task else None
+    reader: TaskReader = (load(path) if path else TaskReader)(data, tokenizer)
+    return reader
