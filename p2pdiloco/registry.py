@@ -102,6 +102,7 @@ TASK_DEFINITIONS = Registry("p2pdiloco.tasks")
 TASK_DEFINITIONS["text"] = "tasks.definitions.text:TEXT"
 TASK_DEFINITIONS["chat"] = "tasks.definitions.chat:CHAT"
 TASK_DEFINITIONS["dpo"] = "tasks.definitions.dpo:DPO"
+TASK_DEFINITIONS["pictures"] = "tasks.definitions.pictures:PICTURES"
 TASK_DEFINITIONS["vision"] = "tasks.definitions.vision:VISION"
 TASK_DEFINITIONS["rl"] = "tasks.definitions.rl:RL"
 TASK_DEFINITIONS["script"] = "tasks.definitions.script:SCRIPT"

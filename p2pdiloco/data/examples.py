@@ -187,7 +187,8 @@ class ChatEncoder:
             self._report.note_long(needed, num_characters(chat.conversation))
         if is_long and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
-        example = Example(np.array(ids[:length], np.int64), self._mask(chat, ids, offsets[:length]))
+        is_target = self._mask(chat, ids, offsets[:length])
+        example = self._new_example(chat, np.array(ids[:length], np.int64), is_target)
         if not example.num_targets:
             raise UnusableChatError(
                 f"no answer within {limit}" if is_long else "no answer to learn"
@@ -202,6 +203,12 @@ class ChatEncoder:
             self._report.warn(UNKNOWN_TEXT, origin)
         count_answer(chat.conversation, self._report.answers)
         return example
+
+    def _new_example(
+        self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
+    ) -> Example:
+        """Returns the example of a chat's first tokens. It may raise UnusableChatError."""
+        return Example(tokens, is_target)
 
     def _mask(
         self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]

@@ -109,6 +109,14 @@ class Example:
 
 
 @dataclass(frozen=True, slots=True)
+class PictureExample(Example):
+    """A chat whose tokens have slots for its pictures."""
+
+    pictures: tuple[bytes, ...] = field(repr=False)
+    """JPEG files, in the order of their slots."""
+
+
+@dataclass(frozen=True, slots=True)
 class ImageRecord:
     """An image file, not yet decoded, and the name of its class."""
 

@@ -4,10 +4,10 @@ A shard is little-endian:
 
     8 bytes           "P2PDSHD1"
     uint32            CRC-32 of all that follows
-    uint16, uint16    bytes per token (1, 2 or 4); whether rows have a mask
+    uint16, uint16    bytes per token (1, 2 or 4); 1 if rows have a mask, 2 if pictures too, else 0
     uint64            n, the number of rows
     int64[n + 1]      where each row begins, counted from the first, and where the last ends
-    rows              the tokens, then the mask if any: one bit per token, set for a target
+    rows              see `row_formats.py`
 
 A shard of images (`images/shards.py`) differs in its first 8 bytes, the two uint16 and the rows.
 """
@@ -16,7 +16,6 @@ import mmap
 import os
 import struct
 import zlib
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +36,7 @@ from p2pdiloco.data.held_out import (
 )
 from p2pdiloco.data.packing import pack
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.row_formats import PictureRowFormat, RowFormat
 from p2pdiloco.data.spool import Spool, row_offsets
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import DataFormat
@@ -49,6 +49,9 @@ if TYPE_CHECKING:
 
 SHARD_TOKENS = 1 << 21
 """A node needs one shard for its first step, and this many arrive in seconds on a slow link."""
+
+PICTURE_SHARD_BYTES = 8_000_000
+"""The same for chats with pictures. This is about a hundred photos."""
 
 SHARDS_MAX = 1024
 """The signed spec lists every shard. More data makes the shards larger."""
@@ -112,8 +115,11 @@ class ShardFile(Sequence[E]):
         if isinstance(index, slice):
             return [self[row] for row in range(len(self))[index]]
         row = range(len(self))[index]
-        start, end = self._offsets[row : row + 2] + _HEADER_BYTES + self._offsets.nbytes
-        return self._decode(self._data[start:end])
+        return self._decode(self._row(row))
+
+    def _row(self, index: int) -> bytes:
+        start, end = self._offsets[index : index + 2] + _HEADER_BYTES + self._offsets.nbytes
+        return self._data[start:end]
 
     @classmethod
     def write(cls, path: Path, form: tuple[int, int], rows: list[bytes]) -> None:
@@ -145,15 +151,21 @@ class ShardFile(Sequence[E]):
 
 
 class Shard(ShardFile[Example]):
-    """A shard of tokens."""
+    """A shard of tokens, which may have pictures."""
 
     MAGIC = b"P2PDSHD1"
 
     def _accept(self, form: tuple[int, int], row_sizes: list[int]) -> None:
-        width, has_mask = form
-        if width not in _WIDTHS or has_mask > 1:
+        width, kind = form
+        if width not in _WIDTHS or kind > PictureRowFormat.KIND:
             raise ValueError("invalid header")
-        self._format = _RowFormat(width, bool(has_mask))
+        self._format: RowFormat
+        if kind == PictureRowFormat.KIND:
+            self._format = PictureRowFormat(width)
+            for index in range(len(self)):
+                self._format.split(self._row(index))
+            return
+        self._format = RowFormat(width, bool(kind))
         if not all(map(self._format.is_row_size, row_sizes)):
             raise ValueError("invalid row size")
 
@@ -174,7 +186,10 @@ def write_shards(
     `validation` is held out in place of a part of the data. Equal input gives equal bytes."""
     id_max = max(tokenizer.get_vocab().values())
     width = next(each for each in _WIDTHS if id_max < 256**each)
-    form = _RowFormat(width, TRAITS[task].marks_answers, TRAITS[task].num_sequences)
+    traits = TRAITS[task]
+    form = RowFormat(width, traits.marks_answers, traits.num_sequences)
+    if traits.takes_pictures:
+        form = PictureRowFormat(width)
 
     def rows(source: Iterable[Example]) -> Iterator[bytes]:
         if form.has_mask:
@@ -194,61 +209,20 @@ def write_shards(
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
+        size = "with its pictures" if traits.takes_pictures else f"{3 * width} bytes per token"
         raise UserError(
             f"the tokenized data cannot be written to {folder} ({error}); make room for three "
-            f"times its size, {3 * form.width} bytes per token, or choose another directory"
+            f"times its size, {size}, or choose another directory"
         ) from error
     return summary
 
 
-@dataclass(frozen=True, slots=True)
-class _RowFormat:
-    width: int
-    has_mask: bool
-    num_sequences: int = 1
-
-    @property
-    def bits_per_token(self) -> int:
-        return 8 * self.width + self.has_mask
-
-    def num_tokens(self, num_bytes: int) -> int:
-        return 8 * num_bytes // self.bits_per_token
-
-    def is_row_size(self, num_bytes: int) -> bool:
-        return self.num_tokens(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
-
-    def tokens_of(self, row: bytes) -> bytes:
-        return row[: self.width * self.num_tokens(len(row))]
-
-    def encode(self, example: Example) -> bytes:
-        tokens = example.tokens.astype(f"<u{self.width}")
-        return tokens.tobytes() + np.packbits(example.is_target).tobytes()
-
-    def decode(self, row: bytes) -> Example:
-        tokens = np.frombuffer(row, f"<u{self.width}", self.num_tokens(len(row)))
-        mask = np.frombuffer(row, np.uint8, offset=tokens.nbytes)
-        bits = np.unpackbits(mask, count=len(tokens)) if self.has_mask else np.ones_like(tokens)
-        return Example(tokens.astype(np.int64), bits.astype(np.bool_))
-
-    def count(self, rows: list[bytes]) -> tuple[int, int]:
-        """Returns the number of tokens, without the padding of joined sequences, and of targets."""
-        if not self.has_mask:
-            sizes = Counter(map(len, rows))
-            num_tokens = sum(self.num_tokens(size) * count for size, count in sizes.items())
-            return num_tokens, num_tokens - len(rows)
-        num_tokens = num_targets = 0
-        for example in map(self.decode, rows):
-            num_tokens += sum(len(each.tokens) for each in example.sequences(self.num_sequences))
-            num_targets += example.num_targets
-        return num_tokens, num_targets
-
-
 def _within_limit(
-    rows: Iterable[bytes], form: _RowFormat, max_tokens: int | None
+    rows: Iterable[bytes], form: RowFormat, max_tokens: int | None
 ) -> Iterator[bytes]:
     num_left = max_tokens or TOKENS_MAX
     for row in rows:
-        num_left -= form.num_tokens(len(row))
+        num_left -= form.num_tokens(row)
         if num_left < 0 and max_tokens:
             return
         if num_left < 0:
@@ -273,7 +247,13 @@ def _sample(rows: Iterable[bytes], folder: Path) -> _Sample:
         return _Sample(spread(spool, min(HELD_OUT_MAX, spool.num_rows)), spool.num_rows)
 
 
-def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
+def _num_shards(spool: Spool, form: RowFormat) -> int:
+    if isinstance(form, PictureRowFormat):
+        return -(-spool.num_bytes // PICTURE_SHARD_BYTES)
+    return -(-form.tokens_in_bytes(spool.num_bytes) // SHARD_TOKENS)
+
+
+def _deal(spool: Spool, form: RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
     held_out = (
         given.rows
         if given
@@ -281,16 +261,17 @@ def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -
     )
     copies = Copies(() if given else held_out, form.tokens_of)
     scored = held_out or distinct(spool, DISTINCT_MIN)
-    Shard.write(folder / HELD_OUT_SHARD, (form.width, form.has_mask), scored)
+    Shard.write(folder / HELD_OUT_SHARD, form.header, scored)
     if not held_out:
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
-    num_samples = min(SHARDS_MAX, -(-form.num_tokens(spool.num_bytes) // SHARD_TOKENS))
-    counts, size_max = list[tuple[int, int, int]](), max(map(len, scored))
+    num_samples = min(SHARDS_MAX, _num_shards(spool, form))
+    counts = list[tuple[int, int, int]]()
+    tokens_max = max(map(form.num_tokens, scored))
     for index in range(num_samples):
         if rows := [row for row in spool.sample(index, num_samples) if not copies.repeated_by(row)]:
-            Shard.write(folder / shard_name(len(counts)), (form.width, form.has_mask), rows)
+            Shard.write(folder / shard_name(len(counts)), form.header, rows)
             counts.append((len(rows), *form.count(rows)))
-            size_max = max(size_max, *map(len, rows))
+            tokens_max = max(tokens_max, *map(form.num_tokens, rows))
     num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
     return ShardSummary(
         num_shards=len(counts),
@@ -298,7 +279,7 @@ def _deal(spool: Spool, form: _RowFormat, folder: Path, given: _Sample | None) -
         num_held_out=len(held_out),
         num_tokens=num_tokens,
         num_targets=num_targets,
-        example_tokens_max=form.num_tokens(size_max),
+        example_tokens_max=tokens_max,
         num_validation=given.num_rows_in_all if given else 0,
         num_copies=0 if given else spool.num_rows - num_examples - len(held_out),
     )

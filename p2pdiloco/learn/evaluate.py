@@ -4,7 +4,7 @@ Both stay within the trained sequence length, since RoPE fails beyond it.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import signature
 from itertools import takewhile
@@ -125,10 +125,12 @@ def greedy_tokens(
     limits: Sequence[int],
     ends: Sequence[int],
     time_s: float,
+    other_inputs: Mapping[str, object] | None = None,
 ) -> list[tuple[list[int], bool]]:
     """Returns for each prompt the likeliest tokens up to one of `ends` or the model's own end
     tokens, and whether its limit or the time has cut them short. They are one batch, since a 4-bit
-    base may be unpacked for each pass."""
+    base may be unpacked for each pass. A single prompt may have `other_inputs`, such as those of
+    its pictures."""
     if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
         return [  # it may read padding, as RWKV does
             greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]
@@ -140,7 +142,8 @@ def greedy_tokens(
     # A row leaves the batch at its limit, or it would run past the model's last position.
     while rows := [n for n, limit in enumerate(limits) if is_cut[n] and len(answers[n]) < limit]:
         num_max = min(limits[n] - len(answers[n]) for n in rows)
-        written = _generate(model, [[*prompts[n], *answers[n]] for n in rows], num_max, ends, timer)
+        starts = [[*prompts[n], *answers[n]] for n in rows]
+        written = _generate(model, starts, num_max, ends, timer, other_inputs or {})
         for n, tokens in zip(rows, written, strict=True):
             answers[n] += takewhile(lambda token: token not in ends, tokens)
             is_cut[n] = set(ends).isdisjoint(tokens)
@@ -155,6 +158,7 @@ def _generate(
     num_max: int,
     ends: Sequence[int],
     timer: MaxTimeCriteria,
+    other_inputs: Mapping[str, object],
 ) -> list[list[int]]:
     width = max(map(len, rows))
     with evaluating(model) as device:
@@ -170,6 +174,7 @@ def _generate(
             num_beams=1,
             repetition_penalty=1.0,
             use_cache=True,
+            **other_inputs,
         )[:, width:].tolist()
     return written
 

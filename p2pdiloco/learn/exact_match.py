@@ -5,6 +5,7 @@ before it, so nothing needs to be generated.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,12 +17,14 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
 from p2pdiloco.learn.loss import batch_loss
-from p2pdiloco.learn.packing import Row, collate
+from p2pdiloco.learn.packing import Batch, Row, collate
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
 
 TREE_TOKENS = 512
 """A tree has at most so many tokens more than the longest example, which keeps its mask small."""
+
+_Collate = Callable[[Sequence[Row]], Batch]
 
 
 def loss_and_matches(
@@ -29,19 +32,33 @@ def loss_and_matches(
 ) -> tuple[float, int]:
     """Returns the summed nats of all targets, and the number of examples without a wrong one.
     Short examples share a pass of at most `pass_tokens`, and their common prefix."""
+    make_batch = partial(collate, model)
     if objection_to_trees(model):
-        ordered = sorted(examples, key=lambda each: len(each.tokens))
-        size = max(1, pass_tokens // len(ordered[-1].tokens))
-        passes = _in_passes(model, ordered, size, lambda part: [[each] for each in part])
-    else:
-        longest = max(len(each.tokens) for each in examples)
-        width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
-        trees = [tree for tree, _ in fill(branches_of(examples), width)]
-        with CpuAttention().applied():
-            passes = [
-                each for tree in trees for each in _in_passes(model, tree, len(tree), _merged)
-            ]
+        return padded_loss_and_matches(model, examples, pass_tokens, make_batch)
+    longest = max(len(each.tokens) for each in examples)
+    width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
+    passes = []
+    with CpuAttention().applied():
+        for tree, _ in fill(branches_of(examples), width):
+            passes += _in_passes(model, tree, len(tree), _merged, make_batch)
+    return _totals(passes)
+
+
+def padded_loss_and_matches(
+    model: PreTrainedModel, examples: Sequence[Example], pass_tokens: int, make_batch: _Collate
+) -> tuple[float, int]:
+    """Returns the same with each example in a row of its own, which `make_batch` collates."""
+    ordered = sorted(examples, key=lambda each: len(each.tokens))
+    size = max(1, pass_tokens // len(ordered[-1].tokens))
+    return _totals(_in_passes(model, ordered, size, _apart, make_batch))
+
+
+def _totals(passes: Sequence[tuple[float, int]]) -> tuple[float, int]:
     return sum(nats for nats, _ in passes), sum(matches for _, matches in passes)
+
+
+def _apart(examples: Sequence[Example]) -> list[Row]:
+    return [[each] for each in examples]
 
 
 def _merged(examples: Sequence[Example]) -> list[Row]:
@@ -53,15 +70,17 @@ def _in_passes(
     examples: Sequence[Example],
     size: int,
     as_rows: Callable[[Sequence[Example]], Sequence[Row]],
+    make_batch: _Collate,
 ) -> list[tuple[float, int]]:
     def evaluate(piece: slice) -> tuple[float, int]:
-        return _one_pass(model, as_rows(examples[piece]))
+        rows = as_rows(examples[piece])
+        return _one_pass(model, rows, make_batch(rows))
 
     return in_pieces(model, evaluate, len(examples), size)
 
 
-def _one_pass(model: PreTrainedModel, rows: Sequence[Row]) -> tuple[float, int]:
-    batch, head = collate(model, rows), head_of(model)
+def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> tuple[float, int]:
+    head = head_of(model)
     num_targets, likeliest = len(batch.targets_n), list[torch.Tensor]()
 
     def record(_module: object, _inputs: object, output: Any) -> None:

@@ -298,6 +298,8 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _draw(self) -> Sequence[Row]:
         rows = super()._draw()
+        if not self._objective.packs_rows:
+            return rows
         examples, budget = [example for (example,) in rows], self._planned.budget
         # Short examples must not be packed into rows beyond the budget.
         widths = map(self._layout.width, rows)

@@ -21,6 +21,8 @@ class Objective:
     num_sequences = 1
     """The sequences that are joined in each of its examples."""
     takes_trees = False
+    packs_rows = True
+    """Whether several examples may share a row."""
 
     def __init__(self, model: PreTrainedModel, *, takes_trees: bool = False) -> None:
         """With `takes_trees`, a row may be a `Tree`. That is far wider than a pass has room for,

@@ -8,9 +8,9 @@ Shapes: B rows, S tokens, N targets, H hidden, V vocabulary.
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -54,6 +54,8 @@ class Batch:
     None if there is no need."""
     ends_bs: Tensor | None = None
     """`Nodes.ends`, if the rows are trees."""
+    other_inputs: Mapping[str, Any] = field(default_factory=dict)
+    """Further arguments of the model, such as those for the pictures in the rows."""
 
 
 def pack(examples: Sequence[Example]) -> list[Row]:
@@ -157,7 +159,7 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
             hooks.enter_context(
                 model.base_model.register_forward_pre_hook(remask, with_kwargs=True)
             )
-        output = model(input_ids=batch.inputs_bs, use_cache=False, **options)
+        output = model(input_ids=batch.inputs_bs, use_cache=False, **options, **batch.other_inputs)
     balancing = getattr(output, "aux_loss", None) if coefficient else None
     return output.logits, 0.0 if balancing is None else coefficient * balancing
 

@@ -95,16 +95,22 @@ def load_checkpoint(
     device: str = "cpu",
     warn: Callable[[str], None] = lambda _: None,
     genesis: GenesisSpec | None = None,
+    *,
+    keeps_towers: bool = False,
 ) -> PreTrainedModel:
-    """The language model without its towers, in training mode. `warn` hears of tensors that it does
-    not use. Given the `genesis` of a signed run, it is the model that the owner had."""
+    """The language model in training mode, without its towers unless it `keeps_towers`. `warn`
+    hears of tensors that it does not use. Given the `genesis` of a signed run, it is the model that
+    the owner had."""
     config = load_config(source)
     is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
     kind = AutoModelForCausalLM if is_text_model else auto_class(config)
     trained = genesis.tensor_names if genesis else ()
-    model = load_weights(
-        kind, source, config, precision, device, warn, trim=lambda m: drop_towers(m, trained)
-    )
+
+    def trim(model: PreTrainedModel) -> None:
+        if not keeps_towers:
+            drop_towers(model, trained)
+
+    model = load_weights(kind, source, config, precision, device, warn, trim=trim)
     state_own_head(model)
     return model
 

@@ -70,6 +70,10 @@ CPU_MICRO_BATCH_BYTES = 256_000_000
 """The corresponding limit for images, by their activations: two images of ViT-Base, or a small
 model's batch."""
 
+TOWER_CACHE_BYTES = 500_000_000
+"""The host memory in which a learner keeps the tower's output for later epochs. It holds 3,300
+pictures of SmolVLM-256M in float32, or 380 of Gemma 3 4B in 16 bits."""
+
 BATCH_NORM_IMAGES_MIN = 16
 """With fewer images at once, the statistics of batch normalization get noisy. Only a lack of memory
 or the machine's owner goes below it."""
@@ -244,6 +248,10 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
         if is_half := product_type(fit.precision, traits) in HALVES:
             state += 2 * spec.genesis.num_parameters  # autocast's copies
         passes = _estimated_bytes(spec, fit, is_half, traits)
+    # A picture is encoded before the text's pass begins, so their peaks do not add up.
+    passes = max(passes, _tower_pass_bytes(spec, fit.precision, traits))
+    if traits.shares_host_memory:
+        state += tower_cache_bytes(spec)
     # Tables per layer never reach the device; the embedding leaves it once the base is loaded.
     on_host = host_embedding_bytes(spec, fit.precision, traits)
     tables = min(on_host, 2 * config_sizes(spec).num_table_values)
@@ -288,6 +296,12 @@ def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTrai
     is_adapted = spec.genesis and any("lora_embedding" in n for n in spec.genesis.tensor_names)
     stays = is_adapted or spec.rl or not sizes.has_own_head
     return 2 * (sizes.num_table_values + (0 if stays else sizes.vocabulary_size * sizes.width))
+
+
+def tower_cache_bytes(spec: RunSpec) -> int:
+    """The host memory for the outputs of a tower. `learner_bytes` includes it where the device
+    shares that memory."""
+    return TOWER_CACHE_BYTES if spec.footprint and spec.footprint.tower else 0
 
 
 def stored_precision(spec: RunSpec) -> Precision:
@@ -381,6 +395,17 @@ def _measured_bytes(
         kept, peak = memory.kept.of(*shape), memory.peak.of(*shape)
     waste = traits.heap_waste * (max(0, peak - kept) if checkpoints else kept)
     return max(peak, kept + _head_bytes(spec, num_tokens)) + int(waste)
+
+
+def _tower_pass_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+    """The peak of the tower's pass over the largest picture. Unfused attention is in float32."""
+    tower = spec.footprint.tower if spec.footprint else None
+    if tower is None:
+        return 0
+    product = product_type(precision, traits)
+    if product not in traits.fuses_attention:
+        return tower.unfused_pass_bytes
+    return int(tower.fused_pass_bytes * (HALF_BASE_SHARE if product in HALVES else 1))
 
 
 def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:

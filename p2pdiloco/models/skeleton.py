@@ -36,7 +36,11 @@ def meta_model(config: PretrainedConfig, genesis: GenesisSpec | None = None) -> 
 
 
 def load_skeleton(
-    source: str, warn: Callable[[str], None], genesis: GenesisSpec | None = None
+    source: str,
+    warn: Callable[[str], None],
+    genesis: GenesisSpec | None = None,
+    *,
+    keeps_towers: bool = False,
 ) -> PreTrainedModel:
     """Returns the skeleton of `load_checkpoint`'s model, and raises the same errors."""
     config, folder = checkpoint.load_config(source), checkpoint.download(source)
@@ -68,7 +72,8 @@ def load_skeleton(
             key for key in found["unexpected_keys"] if ".weight." not in key
         ]
     _fill(model)
-    drop_towers(model, genesis.tensor_names if genesis else ())
+    if not keeps_towers:
+        drop_towers(model, genesis.tensor_names if genesis else ())
     checkpoint.require_whole(model, source, found, warn)
     checkpoint.state_own_head(model)
     return model.train()

@@ -1,8 +1,8 @@
 """Drops the towers of a multimodal model: the parts that text does not use.
 
-Examples are the encoders of images and sound, and their projectors. A run trains on text, so it
-takes them out of the model: they are neither held, trained nor sent. The other tensors keep the
-names that they have in the whole model.
+Examples are the encoders of images and sound, and their projectors. A run trains the text layers,
+so it takes the towers out of the model: they are neither trained nor sent, and only a run with
+pictures holds one (`picture_tower.py`). The other tensors keep their names.
 """
 
 from collections.abc import Collection, Iterator
@@ -18,15 +18,25 @@ def is_multimodal(config: PretrainedConfig) -> bool:
     return config.get_text_config() is not config
 
 
-def drop_towers(model: PreTrainedModel, trained: Collection[str] = ()) -> None:
-    """Replaces each tower by None. One that holds a `trained` tensor stays: runs of earlier
-    releases have signed those of their towers."""
+def drop_towers(
+    model: PreTrainedModel, trained: Collection[str] = ()
+) -> dict[str, torch.nn.Module]:
+    """Replaces each tower by None, and returns them by name. One that holds a `trained` tensor
+    stays: runs of earlier releases have signed those of their towers."""
     if not is_multimodal(model.config):
-        return
+        return {}
+    towers = {}
     for name in list(_unused(model, "", _used_by_text(model))):
         if not any(tensor.startswith(f"{name}.") for tensor in trained):
-            parent, _, child = name.rpartition(".")
-            setattr(model.get_submodule(parent), child, None)
+            towers[name] = model.get_submodule(name)
+            set_tower(model, name, None)
+    return towers
+
+
+def set_tower(model: torch.nn.Module, name: str, tower: torch.nn.Module | None) -> None:
+    """Puts a tower, or None, into the model under this name."""
+    parent, _, child = name.rpartition(".")
+    setattr(model.get_submodule(parent), child, tower)
 
 
 def dropped_towers(model: torch.nn.Module) -> list[str]:

@@ -76,7 +76,8 @@ def epochs_for(num_chats: int) -> int:
 
 def sequence_length_for(config: Mapping[str, object]) -> int:
     """Caps the sequence length at the model's limit. `check` reports an invalid config."""
-    match config:
+    text_config = config.get("text_config")
+    match text_config if isinstance(text_config, Mapping) else config:
         case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
             return min(SEQUENCE_LENGTH, positions)
     return SEQUENCE_LENGTH

@@ -17,7 +17,7 @@ TOKENS_MAX = 32_000_000_000
 """Keeps a shard, which is assembled in memory, within about 128 MB."""
 
 IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
-"""The keys of [data] that only the task vision reads."""
+"""The keys of [data] that the task vision reads, and tasks of text alone do not."""
 TEXT_KEYS = (
     "header",
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
@@ -93,14 +93,19 @@ class DataSpec(Section):
     """The treatment of a conversation that is longer than sequence_length."""
     image_column: str | None = added(None)
     """The column of a table that holds images, where it has several."""
+    question: str | None = added(None, min_length=1)
+    """For the task pictures: what the model is asked about each picture of a table that has no
+    questions."""
     label_column: str | None = added(None)
     """The column that holds their classes, where it is not recognized."""
     classes: tuple[_ClassName, ...] = added((), max_length=CLASSES_MAX)
     """The classes, in the order of the model's outputs. Left out, they are those of the data. With
     source = "own", name them if the sample lacks some."""
     image_size: int | None = added(None, ge=4, le=IMAGE_SIZE_MAX)
-    """The side of the square, in pixels, to which a new model's images are scaled. Left out, it
-    follows from the images and is at most 64. A checkpoint brings its own."""
+    """For the task vision: the side of the square, in pixels, to which a new model's images are
+    scaled. Left out, it follows from the images and is at most 64. A checkpoint brings its own.
+    For the task pictures: the longest side to which pictures are scaled down. Left out, it is that
+    of the model's tile, or 768 for a model that takes any size."""
     augment: Augmentation = added("none")
     """`shift`: move each training image at random by up to an eighth of its side;
     `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""

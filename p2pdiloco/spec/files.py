@@ -3,7 +3,7 @@
     DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub;
                                without one, the hub's files until the first states are built
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
-    DIR/run-files/tokenizer/   the tokenizer with its chat template
+    DIR/run-files/tokenizer/   the tokenizer with its chat template, and any processor of pictures
     DIR/run-files/data/        the held-out shard and the training shards
     DIR/run-files/task/        the code and the prompts of an RL run with a task of its own
 
@@ -24,6 +24,8 @@ SHARDS_AHEAD = 2
 """A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
 
 HELD_OUT_SHARD = "held-out.shard"
+PICTURE_RECORD_FILE = "picture_config.json"
+"""The picture settings of a run. They lie beside its tokenizer, also in its exports."""
 _TRAINING_PREFIX = "train-"
 
 

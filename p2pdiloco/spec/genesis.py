@@ -78,6 +78,16 @@ class PassMemory(Section):
     """A row may cost as much as so many more tokens, where layers compute in whole chunks."""
 
 
+class TowerMemory(Section):
+    """What the frozen encoder of pictures takes."""
+
+    num_parameters: int = Field(ge=0)
+    """They are among the footprint's frozen parameters."""
+    fused_pass_bytes: int = Field(ge=0)
+    """The peak for the largest picture, in float32 and with fused attention."""
+    unfused_pass_bytes: int = Field(ge=0)
+
+
 class Footprint(Section):
     """A learner's memory as the owner measured it, so that a node can plan without the model."""
 
@@ -95,6 +105,8 @@ class Footprint(Section):
     """The frozen parameters of experts that can be held in 4 bits."""
     passes: tuple[PassMemory, ...] = added(())
     """They replace the bytes per token. Runs of images, of RL or before protocol 9 have none."""
+    tower: TowerMemory | None = added(None)
+    """Only a run with pictures has one."""
 
 
 class Manifest(Section):

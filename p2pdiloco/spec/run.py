@@ -96,8 +96,9 @@ class RunSpec(Section):
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
     task: DataTaskName | None = added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations;
-    `dpo`: prefer the chosen answers of pairs; `vision`: classify images; or PACKAGE:NAME, the task
-    of an installed package. Left out, it is text or chat, as the data suggests."""
+    `dpo`: prefer the chosen answers of pairs; `pictures`: predict the answers of conversations
+    about pictures; `vision`: classify images; or PACKAGE:NAME, the task of an installed package.
+    Left out, it is text or chat, as the data suggests."""
     task_options: ModelConfig | None = added(None)
     """A table with the keys that the task of an installed package declares."""
     model: ModelSpec = ModelSpec(preset="tiny")

@@ -124,11 +124,18 @@ class Task(ABC):
         """The same for several prompts at once."""
         starts, length = [list(each.tokens) for each in prompts], self.spec.data.sequence_length
         limits = [min(each.answer_tokens_max, length + 1 - len(each.tokens)) for each in prompts]
-        written = greedy_tokens(model, starts, limits, self.end_tokens(), time_s)
+        written = self._written(model, prompts, limits, time_s)
         return [  # decoded behind the prompt, since some tokenizers drop a leading space
             (self._text_of(start + tokens)[len(self._text_of(start)) :], is_cut)
             for start, (tokens, is_cut) in zip(starts, written, strict=True)
         ]
+
+    def _written(
+        self, model: PreTrainedModel, prompts: Sequence[Prompt], limits: list[int], time_s: float
+    ) -> list[tuple[list[int], bool]]:
+        """Returns the tokens of each answer, and whether a limit has cut it short."""
+        starts = [each.tokens for each in prompts]
+        return greedy_tokens(model, starts, limits, self.end_tokens(), time_s)
 
     def _text_of(self, tokens: list[int]) -> str:
         return str(self.tokenizer.decode(tokens, skip_special_tokens=True))
@@ -136,6 +143,10 @@ class Task(ABC):
     def probe(self, model: PreTrainedModel) -> Tensor:
         """The logits for a fixed input, by which `check` compares a rebuilt model."""
         return probe_logits(model)
+
+    def require_faithful(self, model: PreTrainedModel) -> None:  # noqa: B027
+        """Lets `check` try what `probe` does not reach. Raises UserError if a node would compute
+        something else than the original model."""
 
     def predictions(self, model: PreTrainedModel) -> bytes:
         """Returns predictions on a shared probe batch for gossip partners; empty without one."""

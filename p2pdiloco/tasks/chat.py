@@ -26,7 +26,8 @@ SHORT_ANSWER_TOKENS = 32
 """A label, a fact or a query. A longer answer is rarely right in only one wording."""
 PREFIX_EXAMPLES = 16
 """So many held-out examples show how long the usual prefix is."""
-_MARKER = "7305918264"
+QUESTION_MARKER = "7305918264"
+"""Stands for the question in the text that a template writes around one."""
 
 
 class ChatTask(TextTask):
@@ -40,7 +41,7 @@ class ChatTask(TextTask):
 
     def prompts(self) -> Iterator[Prompt]:
         """Each is a conversation up to its first answer."""
-        before, _, after = self._frame.partition(_MARKER)
+        before, _, after = self._frame.partition(QUESTION_MARKER)
         for example in self.held_out:
             start = example.tokens[: 1 + example.is_target[1:].argmax()].tolist()
             text = self._text_of(start).removeprefix(before).removesuffix(after)
@@ -50,14 +51,19 @@ class ChatTask(TextTask):
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: Sequence[Example]
     ) -> tuple[float, float]:
-        nats, matches = loss_and_matches(model, examples, self.spec.data.sequence_length)
+        nats, matches = self._loss_and_matches(model, examples)
         are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS
         return nats, matches / len(examples) if are_short else math.nan
+
+    def _loss_and_matches(
+        self, model: PreTrainedModel, examples: Sequence[Example]
+    ) -> tuple[float, int]:
+        return loss_and_matches(model, examples, self.spec.data.sequence_length)
 
     @cached_property
     def _frame(self) -> str:
         """The text that the template writes around one question, which a reader is spared."""
-        question = [{"role": "user", "content": _MARKER}]
+        question = [{"role": "user", "content": QUESTION_MARKER}]
         try:
             text = self.tokenizer.apply_chat_template(
                 question, add_generation_prompt=True, tokenize=False

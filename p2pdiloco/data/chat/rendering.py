@@ -179,7 +179,7 @@ class ChatTemplate:
     def _locate(self, conversation: Conversation) -> RenderedChat:
         messages, tools = conversation.messages, conversation.tools
         text = self._render(messages, tools)
-        marked = [_with_markers(message, index) for index, message in enumerate(messages)]
+        marked = [self._marked(message, index) for index, message in enumerate(messages)]
         marked_text = self._render(marked, tools)
         if _MARKER.sub("", marked_text) != text:
             raise UnusableChatError("the chat template rewrites messages, so turns cannot be found")
@@ -192,6 +192,10 @@ class ChatTemplate:
         if tools and self._ignores_tools(chat):
             raise _left_out("the list of tools")
         return chat
+
+    def _marked(self, message: Message, index: int) -> Message:
+        """Returns the message with its markers."""
+        return _with_markers(message, index)
 
     def _render(self, messages: list[Message], tools: Tools, *, prompt: bool = False) -> str:
         try:

@@ -1,4 +1,4 @@
-"""Reads chats with pictures from users' files, without torch.
+"""Reads chats with pictures from users' files, and turns them into examples.
 
 docs/reference/pictures.md describes the formats. These are the names for other packages:
 
@@ -15,6 +15,15 @@ docs/reference/pictures.md describes the formats. These are the names for other 
     A `Picture` is a scaled JPEG without metadata. `load_picture` makes one from a file or bytes.
 `detection.py`
     `find_pictures` tells from a sample whether data has pictures, and guesses a table's columns.
+
+Those four need neither torch nor transformers. The others do:
+
+`encoder.py`
+    The task's reader and encoder. `rendering.py` renders a chat for it.
+`processor.py`
+    A model's processor with the run's settings, which `settings.py` chooses and stores.
+`template.py`
+    `with_picture_template` gives a tokenizer its processor's chat template.
 
 Inside the package, `rows.py` converts a row. It finds the places of the pictures with
 `placement.py`, and their files or bytes with `references.py`. `sample.py` reads for the detection.

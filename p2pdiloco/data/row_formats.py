@@ -1,0 +1,132 @@
+"""The forms in which a shard stores one example.
+
+A row of tokens is the tokens, then the mask if any: one bit per token, set for a target.
+A row with pictures is little-endian:
+
+    uint32            the size of its row of tokens
+    uint32            p, the number of pictures
+    uint32[p]         the size of each picture
+    the row of tokens, with a mask
+    p JPEG files
+"""
+
+import hashlib
+import struct
+from collections import Counter
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+
+import numpy as np
+
+from p2pdiloco.data.records import Example, PictureExample
+
+PICTURES_PER_ROW_MAX = 1024
+"""A picture takes dozens of tokens at least, so no model has room for more in a chat."""
+
+_PICTURE_HEADER = struct.Struct("<II")
+
+
+@dataclass(frozen=True, slots=True)
+class RowFormat:
+    """Rows of tokens, each of `width` bytes."""
+
+    width: int
+    has_mask: bool
+    num_sequences: int = 1
+
+    @property
+    def header(self) -> tuple[int, int]:
+        """The two numbers by which a shard names this format."""
+        return self.width, int(self.has_mask)
+
+    @property
+    def bits_per_token(self) -> int:
+        return 8 * self.width + self.has_mask
+
+    def tokens_in_bytes(self, num_bytes: int) -> int:
+        """Returns the tokens for which so many bytes have room."""
+        return 8 * num_bytes // self.bits_per_token
+
+    def is_row_size(self, num_bytes: int) -> bool:
+        return self.tokens_in_bytes(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
+
+    def num_tokens(self, row: bytes) -> int:
+        return self.tokens_in_bytes(len(row))
+
+    def tokens_of(self, row: bytes) -> bytes:
+        """Returns the bytes by which `held_out.Copies` compares rows."""
+        return row[: self.width * self.num_tokens(row)]
+
+    def encode(self, example: Example) -> bytes:
+        tokens = example.tokens.astype(f"<u{self.width}")
+        return tokens.tobytes() + np.packbits(example.is_target).tobytes()
+
+    def decode(self, row: bytes) -> Example:
+        tokens = np.frombuffer(row, f"<u{self.width}", self.tokens_in_bytes(len(row)))
+        mask = np.frombuffer(row, np.uint8, offset=tokens.nbytes)
+        bits = np.unpackbits(mask, count=len(tokens)) if self.has_mask else np.ones_like(tokens)
+        return Example(tokens.astype(np.int64), bits.astype(np.bool_))
+
+    def count(self, rows: list[bytes]) -> tuple[int, int]:
+        """Returns the number of tokens, without the padding of joined sequences, and of targets."""
+        if not self.has_mask:
+            sizes = Counter(map(len, rows))
+            num_tokens = sum(self.tokens_in_bytes(size) * count for size, count in sizes.items())
+            return num_tokens, num_tokens - len(rows)
+        num_tokens = num_targets = 0
+        for example in map(self.decode, rows):
+            num_tokens += sum(len(each.tokens) for each in example.sequences(self.num_sequences))
+            num_targets += example.num_targets
+        return num_tokens, num_targets
+
+
+class PictureRowFormat(RowFormat):
+    """Rows of tokens with a mask, and their pictures."""
+
+    __slots__ = ()
+
+    KIND = 2
+    """The second number in the header of such a shard."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__(width, has_mask=True)
+
+    @property
+    def header(self) -> tuple[int, int]:
+        return self.width, self.KIND
+
+    def num_tokens(self, row: bytes) -> int:
+        return self.tokens_in_bytes(_PICTURE_HEADER.unpack_from(row)[0])
+
+    def tokens_of(self, row: bytes) -> bytes:
+        """A digest of the pictures comes first. The same question and answer about another picture
+        has the same tokens, but is no copy."""
+        token_row, pictures = self.split(row)
+        digest = hashlib.sha256(b"".join(hashlib.sha256(each).digest() for each in pictures))
+        return digest.digest() + token_row[: self.width * self.num_tokens(row)]
+
+    def encode(self, example: Example) -> bytes:
+        assert isinstance(example, PictureExample)
+        token_row = super().encode(example)
+        header = _PICTURE_HEADER.pack(len(token_row), len(example.pictures))
+        sizes = np.array([len(each) for each in example.pictures], "<u4").tobytes()
+        return b"".join([header, sizes, token_row, *example.pictures])
+
+    def decode(self, row: bytes) -> PictureExample:
+        token_row, pictures = self.split(row)
+        example = super().decode(token_row)
+        return PictureExample(example.tokens, example.is_target, pictures)
+
+    def split(self, row: bytes) -> tuple[bytes, tuple[bytes, ...]]:
+        """Returns the row of tokens and the pictures. Raises ValueError or struct.error unless the
+        sizes in the row's header add up."""
+        token_bytes, num_pictures = _PICTURE_HEADER.unpack_from(row)
+        if num_pictures > PICTURES_PER_ROW_MAX or not self.is_row_size(token_bytes):
+            raise ValueError("invalid row header")
+        sizes = np.frombuffer(row, "<u4", num_pictures, _PICTURE_HEADER.size)
+        start = _PICTURE_HEADER.size + sizes.nbytes
+        bounds = list(accumulate([start, token_bytes, *sizes.tolist()]))
+        if bounds[-1] != len(row):
+            raise ValueError("the pictures do not match the size of their row")
+        token_row, *pictures = (row[begin:end] for begin, end in pairwise(bounds))
+        return token_row, tuple(pictures)

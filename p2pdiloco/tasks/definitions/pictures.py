@@ -1,0 +1,27 @@
+"""Declares the task `pictures`, which predicts the answers of conversations about pictures."""
+
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.task import TaskDefinition, TaskTraits
+
+
+def _validate(spec: RunSpec) -> None:
+    if spec.adapter is None:
+        raise ValueError(
+            "the task pictures trains an adapter on a pretrained model that takes pictures; use "
+            "--model with --adapter lora, or add [adapter]"
+        )
+
+
+PICTURES = TaskDefinition(
+    task_class="tasks.pictures:PictureTask",
+    rows="pictures",
+    traits=TaskTraits(
+        reader="data.pictures.encoder:PictureReader",
+        encoder="data.pictures.encoder:PictureEncoder",
+        marks_answers=True,
+        foreign_data_keys=("chosen_column", "rejected_column"),
+        pipeline_tag="image-text-to-text",
+    ),
+    own_keys=("data.image_column", "data.image_size", "data.question"),
+    validate=_validate,
+)
