@@ -22,7 +22,7 @@ from p2pdiloco_daemon.cli.runs.local_runs import (
     choose_run,
     run_of,
 )
-from p2pdiloco_daemon.cli.sample import classifies_images
+from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.export.ollama import create_model, require_ollama
 from p2pdiloco_daemon.first_peer.best_model import best_path, on_sample
 from p2pdiloco_daemon.first_peer.scores import read_scores
@@ -248,6 +248,8 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
         print(f"load it: model.load_state_dict(safetensors.torch.load_file({path!r}))")
     elif classifies_images(directory):
         _tell_how_to_classify(directory, arguments.adapter)
+    elif has_learnt_pictures(directory):
+        print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
     else:
         print(f"try it: p2pdiloco sample {shlex.quote(str(directory))}")
 

@@ -1,21 +1,28 @@
-"""`p2pdiloco sample DIR`: generates text or classifies with an export."""
+"""`p2pdiloco sample DIR`: generates text, answers about pictures or classifies with an export."""
 
 import argparse
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.spec.files import PICTURE_RECORD_FILE
 from p2pdiloco_daemon.cli.options.numbers import count_of
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.export.generate import Sampler
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "sample",
         description="A chat model in DIR answers the PROMPT, or without one each line that you "
-        "type. Of any other model this prints the PROMPT and its completion. A "
+        "type. Of any other model this prints the PROMPT and its completion. A model that "
+        "has learnt from pictures answers about those of --image. A "
         "classifier names the likeliest classes of each --image.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="as `export` wrote it")
@@ -54,15 +61,18 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="extend",
         default=[],
         metavar="FILE",
-        help="images for a model of the task vision",
+        help="pictures for a model of the task pictures or vision; with --prompt, a chat is about "
+        "all of them together",
     )
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    if arguments.image or classifies_images(arguments.directory):
-        return _classify(arguments)
     path = arguments.directory
+    if classifies_images(path) or (arguments.image and not _takes_pictures(path)):
+        return _classify(arguments)
+    if arguments.image and arguments.raw:
+        raise UserError("--raw continues text, and takes no pictures; leave out --raw or --image")
     is_gguf = path.suffix == ".gguf" and path.is_file()
     if is_gguf or (any(path.glob("*.gguf")) and not any(path.glob("*.json"))):
         raise UserError(
@@ -78,18 +88,34 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.seed,
         arguments.temperature,
         arguments.device,
+        takes_pictures=bool(arguments.image),
     )
     if arguments.raw or not sampler.chats:
         if arguments.system:
             raise UserError("--system is for a chat, and this only continues text; leave it out")
         _show(arguments.prompt + sampler.continue_text(arguments.prompt), sampler.cut)
-        return 0
+    else:
+        _chat(sampler, arguments)
+    return 0
+
+
+def _chat(sampler: "Sampler", arguments: argparse.Namespace) -> None:
+    """Answers the prompt or the typed lines. Without a prompt, a model that was trained on one
+    question is asked that about each picture."""
     system = sampler.system if arguments.system is None else arguments.system
     messages = [{"role": "system", "content": system}] if system else []
+    images = [sampler.load_picture(each) for each in arguments.image]
+    usual_question = sampler.processor.settings.question if images else None
+    if usual_question and not arguments.prompt:
+        asked = [*messages, {"role": "user", "content": usual_question}]
+        for file, image in zip(arguments.image, images, strict=True):
+            _show(f"{file}: {sampler.answer_about([image], asked)}", sampler.cut)
+        return
+    answer_to = partial(sampler.answer_about, images) if images else sampler.answer
     for line in [arguments.prompt] if arguments.prompt else _typed_lines():
         question = {"role": "user", "content": line}
         try:
-            answer = sampler.answer([*messages, question])
+            answer = answer_to([*messages, question])
         except KeyboardInterrupt:
             if arguments.prompt or not sys.stdin.isatty():
                 raise
@@ -97,7 +123,6 @@ def run(arguments: argparse.Namespace) -> int:
             continue
         messages += [question, {"role": "assistant", "content": answer}]
         _show(answer, sampler.cut)
-    return 0
 
 
 def _show(text: str, cut: str | None) -> None:
@@ -115,10 +140,23 @@ def classifies_images(directory: Path) -> bool:
     return is_classifier or not (directory / "tokenizer_config.json").exists()
 
 
+def has_learnt_pictures(directory: Path) -> bool:
+    """Whether the export has the picture settings of a run."""
+    return (directory / PICTURE_RECORD_FILE).exists()
+
+
+def _takes_pictures(directory: Path) -> bool:
+    """Whether the export of a language model has a processor of pictures."""
+    names = ("processor_config.json", "preprocessor_config.json")
+    return any((directory / name).exists() for name in names)
+
+
 def _classify(arguments: argparse.Namespace) -> int:
     directory = arguments.directory
     if not classifies_images(directory):
-        raise UserError(f"--image is for an export of the task vision, and {directory} is none")
+        raise UserError(
+            f"--image is for an export of the task vision or pictures, and {directory} is none"
+        )
     if not arguments.image or arguments.prompt or arguments.system:
         raise UserError(
             f"{directory} classifies images and takes no text; name one with --image FILE"

@@ -28,6 +28,7 @@ from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.limits.options import require_servable
 from p2pdiloco_daemon.preflight.launch import Hardware, require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
@@ -134,6 +135,8 @@ def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
     draft = read_spec_file(arguments.file)
     if draft.model.module:
         raise UserError(f"{arguments.file} is a script's run; `p2pdiloco.attach` trains it")
+    if arguments.rollouts:
+        require_servable(draft)
     owner = owner_of(arguments.file, draft, arguments.dir)
     arguments.dir, changes = directory_for(draft, owner, arguments.dir)
     if changes:

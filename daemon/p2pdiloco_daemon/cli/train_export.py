@@ -22,6 +22,7 @@ from p2pdiloco_daemon.export.launch import PUSH
 from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
+from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import call_in_child
@@ -139,6 +140,9 @@ class FinalExport:
             )
         again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
         closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
+        signed = read_signed_spec(self.directory)
+        if signed and signed.spec.traits.takes_pictures:
+            closing = f"for peft: {again} --adapter"
         return _Model(source.directory, out, model.num_merges), closing
 
     def _absent(self) -> list[str]:

@@ -177,6 +177,8 @@ def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> s
     learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
     if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
         fitted.add("task")  # to a model without a chat template
+    if found.traits.takes_pictures and found.data.dataset and not wanted.task:
+        fitted.add("task")  # The hub is not asked again whether the dataset has pictures.
     return fitted
 
 

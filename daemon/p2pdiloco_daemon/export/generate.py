@@ -1,9 +1,9 @@
 """Generates text with an exported checkpoint: continuations and chat."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -11,10 +11,18 @@ import torch
 from huggingface_hub import snapshot_download
 from huggingface_hub.errors import StrictDataclassError
 from jinja2 import TemplateError
+from PIL import Image
 from safetensors import SafetensorError
 from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.pictures.chat import PICTURE_MARK
+from p2pdiloco.data.pictures.picture import load_picture
+from p2pdiloco.data.pictures.processor import PictureProcessor
+from p2pdiloco.data.pictures.rendering import for_template
+from p2pdiloco.data.records import Message
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.lessons import recorded_system_message
@@ -55,13 +63,15 @@ class Sampler:
         seed: int,
         temperature: float = 0.8,
         device: str = "auto",
+        *,
+        takes_pictures: bool = False,
     ) -> None:
         if not any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):
             raise UserError(
                 f"{directory} is no exported model: it has no config.json; export it first"
             )
         try:
-            self._model = _load(directory, device)
+            self._model = _load(directory, device, takes_pictures=takes_pictures)
             has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
             own = GenerationConfig.from_pretrained(directory) if has_own else None
         except _LOAD_ERRORS as error:
@@ -109,14 +119,54 @@ class Sampler:
             )
         except TemplateError as error:
             raise UserError(f"the chat template refuses this: {one_line(error)}") from error
+        return self._answer_to(ids)
+
+    @cached_property
+    def processor(self) -> PictureProcessor:
+        """The export's processor of pictures. Raises UserError if it has none."""
+        return PictureProcessor(self._tokenizer)
+
+    def load_picture(self, path: Path) -> Image.Image:
+        """Prepares a picture as the training did. Raises UserError."""
+        try:
+            picture = load_picture(path, self.processor.settings.side_max, path.name)
+        except RowError as error:
+            raise UserError(f"--image {path} is {error}") from error
+        return self.processor.decode(picture.jpeg)
+
+    def answer_about(
+        self, images: Sequence[Image.Image], messages: Sequence[dict[str, str]]
+    ) -> str:
+        """The assistant's next turn in a chat whose first question begins with these pictures."""
+        chat: list[Message] = [dict(message) for message in messages]
+        first = next(message for message in chat if message["role"] == "user")
+        first["content"] = f"{PICTURE_MARK * len(images)}{first['content']}"
+        try:
+            text = self._tokenizer.apply_chat_template(
+                for_template(chat), add_generation_prompt=True, tokenize=False
+            )
+            inputs = self.processor(text, images)
+        except (*RENDER_ERRORS, StopIteration) as error:
+            raise UserError(f"the model cannot take this chat: {one_line(error)}") from error
+        ids = inputs.pop("input_ids")[0].tolist()
+        inputs.pop("attention_mask", None)
+        for name, value in inputs.items():
+            dtype = self._model.dtype if value.is_floating_point() else value.dtype
+            inputs[name] = value.to(self._model.device, dtype)
+        return self._answer_to(ids, inputs).strip()
+
+    def _answer_to(self, ids: list[int], other_inputs: Mapping[str, object] | None = None) -> str:
         if len(ids) >= self._length:
             raise UserError(
                 f"the chat has {len(ids)} tokens and the model knows {self._length} positions; "
                 "start a shorter one"
             )
-        return self._decode(self._generate(ids, min(self._num_tokens, self._length - len(ids))))
+        num_max = min(self._num_tokens, self._length - len(ids))
+        return self._decode(self._generate(ids, num_max, other_inputs))
 
-    def _generate(self, ids: list[int], num_max: int) -> list[int]:
+    def _generate(
+        self, ids: list[int], num_max: int, other_inputs: Mapping[str, object] | None = None
+    ) -> list[int]:
         """Returns the tokens up to an end token, without it."""
         new: list[int] = []
         with torch.random.fork_rng(devices=[]):
@@ -126,7 +176,9 @@ class Sampler:
                 window = torch.tensor([(ids + new)[-self._length :]], device=self._model.device)
                 room = min(num_max - len(new), max(1, self._length - window.shape[1]))
                 mask = torch.ones_like(window)
-                tokens = self._model.generate(window, attention_mask=mask, max_new_tokens=room)
+                tokens = self._model.generate(
+                    window, attention_mask=mask, max_new_tokens=room, **(other_inputs or {})
+                )
                 new += tokens[0, window.shape[1] :].tolist()
                 if new[-1] in self._ends:
                     self.cut = None
@@ -140,7 +192,7 @@ class Sampler:
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
 
-def _load(directory: Path, device: str) -> PreTrainedModel:
+def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreTrainedModel:
     """Loads a whole model, or an adapter on its base."""
     source, revision = str(directory), None
     if is_adapter := (directory / earlier.ADAPTER_CONFIG).exists():
@@ -152,7 +204,7 @@ def _load(directory: Path, device: str) -> PreTrainedModel:
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
         with avoiding_fp16():  # Some models overflow it, and a few answers need little speed.
-            model = load_checkpoint(source, "4bit", room.device)
+            model = load_checkpoint(source, "4bit", room.device, keeps_towers=takes_pictures)
     else:
         placement: dict[str, object] = {"device_map": room.device} if room else {}
         if room and room.precision != _stored_precision(config):

@@ -20,6 +20,7 @@ from p2pdiloco.models.fit import (
     smallest_fit,
     state_bytes,
     stored_precision,
+    tower_cache_bytes,
     trained_bytes_per_parameter,
 )
 from p2pdiloco.optim.averaging import is_averaged
@@ -189,6 +190,8 @@ def estimate_memory(
     beside = 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
     other += len(devices) * host_embedding_bytes(spec, fit.precision, traits)
+    if not traits.shares_host_memory:
+        other += len(devices) * tower_cache_bytes(spec)
     if is_sharded:
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
@@ -221,8 +224,13 @@ def _worker_host_bytes(spec: RunSpec) -> int:
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
-    """Returns the part of `learner_bytes` that sharding saves each rank. Activations stay whole."""
-    return int(state_bytes(spec, fit.precision) * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
+    """Returns the part of `learner_bytes` that sharding saves each rank. Activations stay whole,
+    and so does the tower of a run with pictures."""
+    sharded = state_bytes(spec, fit.precision)
+    if spec.footprint and spec.footprint.tower:
+        share = spec.footprint.tower.num_parameters / max(1, spec.footprint.num_frozen_parameters)
+        sharded -= int(share * frozen_bytes(spec, fit.precision))
+    return int(sharded * (1 - 1 / num_ranks) * (1 - GATHERED_SHARE))
 
 
 def _gathered_on_host_bytes(spec: RunSpec, fit: Fit) -> int:

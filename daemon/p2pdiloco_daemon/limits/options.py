@@ -15,6 +15,20 @@ from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 
+def require_servable(spec: RunSpec) -> None:
+    """Raises UserError unless a node can answer requests with the run's model."""
+    if spec.traits.takes_pictures:
+        raise UserError(
+            f"--rollouts serves an API that takes no pictures, and the run {spec.name} learns from "
+            "pictures; leave out --rollouts, and ask the export with `p2pdiloco sample --image`"
+        )
+    if not spec.traits.generates_text:
+        raise UserError(
+            f"--rollouts generates text, which a node cannot do with the model of the run "
+            f"{spec.name}; leave out --rollouts"
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
     """The options of one `join`. Limits are in `controller`."""
@@ -79,11 +93,8 @@ class NodeOptions:
             if not self.attaches:
                 why = f"the run {spec.name} learns from rollouts, whose steps it cannot compile"
             raise UserError(f"--compile is for the node's own learner, but {why}; leave it out")
-        if self.rollouts and not spec.traits.generates_text:
-            raise UserError(
-                f"--rollouts generates text, which a node cannot do with the model of the run "
-                f"{spec.name}; leave out --rollouts"
-            )
+        if self.rollouts:
+            require_servable(spec)
         if self.pacing_target_s is not None:
             self._require_pacing_target(self.pacing_target_s, spec)
         if self.data and spec.data.source != "own":

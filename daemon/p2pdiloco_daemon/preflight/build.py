@@ -1,6 +1,7 @@
 """Writes a run's genesis states and the files of its manifest."""
 
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -13,9 +14,12 @@ from transformers.utils import cached_file
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among
+from p2pdiloco.data.examples import Tokens
 from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import unlearnt_labels
+from p2pdiloco.data.pictures.detection import find_pictures
+from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Answers, Example
 from p2pdiloco.data.shards import ShardSummary
@@ -31,6 +35,7 @@ from p2pdiloco.models.fit import BF16_MIN_PARAMETERS
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.frozen_experts import num_packable_values
 from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
+from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
@@ -55,6 +60,11 @@ from p2pdiloco_daemon.system.progress import progress_bar
 _MOSTLY_IMAGES = (
     'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'
 )
+_HAS_PICTURES = (
+    'the data has pictures; to learn about them, set task = "pictures" (--task pictures) and '
+    "choose a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
+)
+_REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
@@ -62,13 +72,25 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     draft = inputs.draft
     if draft.traits.classifies_images:
         return build_vision_run(inputs, directory, is_kept)
-    if draft.task or not look_like_images(draft.data.paths, inputs.base):
+    advice = _advice_on_pictures(inputs)
+    if advice is None:
         return _build_text_run(inputs, directory, is_kept)
-    inputs.warnings.append(_MOSTLY_IMAGES)
+    inputs.warnings.append(advice)
     try:
         return _build_text_run(inputs, directory, is_kept)
     except UserError as error:
-        raise UserError(f"{error}\n{_MOSTLY_IMAGES}") from error
+        raise UserError(f"{error}\n{advice}") from error
+
+
+def _advice_on_pictures(inputs: Inputs) -> str | None:
+    """Returns advice for a draft that names no task, if its files have pictures."""
+    draft = inputs.draft
+    if draft.task or not draft.data.paths:
+        return None
+    choice = find_pictures(draft.data, inputs.base)
+    if choice and choice.is_clear:
+        return _HAS_PICTURES
+    return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
 
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
@@ -84,6 +106,8 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     kind = type(model).__name__
     original = Original(probes.probe_logits(model), room) if room else None
     _require_room_for_tokens(inputs, model)
+    if not draft.traits.takes_pictures:
+        inputs.warnings += _unused_towers(model)
     inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
@@ -100,6 +124,8 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
     is_new = features_of(draft.protocol_version_with(genesis)).measures_passes
     footprint = _measured(footprint, inputs, model, task, is_new)
+    if draft.traits.takes_pictures:
+        footprint = tower_of(model).added_to(footprint, model)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
@@ -143,13 +169,16 @@ def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
         return int(meta_model(config).num_parameters())
 
 
+def _unused_towers(model: PreTrainedModel) -> Iterator[str]:
+    if towers := dropped_towers(model):
+        names = ", ".join(name.rpartition(".")[2] for name in towers)
+        yield f"only the text model is trained; what text does not use stays as it is: {names}"
+
+
 def _surprises(
     model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
 ) -> Iterator[str]:
     """Warns of changes to this checkpoint that the spec does not state."""
-    if towers := dropped_towers(model):
-        names = ", ".join(name.rpartition(".")[2] for name in towers)
-        yield f"only the text model is trained; what text does not use stays as it is: {names}"
     if adapter is None:
         if comes_4bit:
             yield (
@@ -170,7 +199,13 @@ def _surprises(
 def _model(inputs: Inputs) -> PreTrainedModel:
     """Returns the model in float32 on the CPU, so that what is signed does not depend on the
     owner's machine. Nothing that an adapter's run signs needs the values of its base."""
-    if source := inputs.model.checkpoint:
+    source = inputs.model.checkpoint
+    if source and inputs.draft.traits.takes_pictures:
+        processor = inputs.processor  # A text model is refused before its weights are fetched.
+        whole = load_skeleton(source, warn=inputs.warnings.append, keeps_towers=True)
+        split_off_tower(whole, processor)
+        return whole
+    if source:
         load = load_skeleton if inputs.draft.adapter else load_checkpoint
         return load(source, warn=inputs.warnings.append)
     model = presets.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
@@ -234,7 +269,8 @@ def _write_data(
         write_shards: Callable[..., ShardSummary] = load(draft.task_definition.shard_writer)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
-    inputs.warnings += unlearnt_labels(draft.data, inputs.base)
+    if not draft.traits.takes_pictures:
+        inputs.warnings += unlearnt_labels(draft.data, inputs.base)
     inputs.warnings += judge.warnings(
         inputs.report, draft.data, positions if draft.model.checkpoint else None
     )
@@ -249,8 +285,8 @@ def _write_data(
         num_tokens=written.num_tokens,
         num_targets=written.num_targets,
         num_shards=written.num_shards,
-        sample=tokenizer.decode(first.tokens),
-        sample_prompt=tokenizer.decode(first.tokens[: first.is_target.argmax()]),
+        sample=_shown(first.tokens, inputs),
+        sample_prompt=_shown(first.tokens[: first.is_target.argmax()], inputs),
         sample_targets=tokenizer.decode(first.tokens[first.is_target]),
         sample_rejected="".join(tokenizer.decode(each.tokens[each.is_target]) for each in rejected),
         validation_files=replace(validation.report, answers=Answers()) if validation else None,
@@ -258,6 +294,14 @@ def _write_data(
         num_copies=written.num_copies,
     )
     return draft.task or kind, facts, tokens_max if is_own else written.example_tokens_max
+
+
+def _shown(tokens: Tokens, inputs: Inputs) -> str:
+    """Decodes tokens for the report, which counts the slots of a picture and does not list them."""
+    text = str(inputs.tokenizer.decode(tokens))
+    if not inputs.draft.traits.takes_pictures:
+        return text
+    return _REPEATED_TOKEN.sub(lambda run: f"{run[1]}*{run[0].count(run[1])}", text)
 
 
 def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> Iterator[str]:
@@ -286,6 +330,11 @@ def _task_without_data(inputs: Inputs) -> TaskName:
 
 def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
     save_tokenizer(inputs.tokenizer, files.tokenizer)
+    if inputs.draft.traits.takes_pictures:
+        data = inputs.draft.data
+        has_no_questions = data.completion_column and not data.prompt_column
+        question = (data.question or DEFAULT_QUESTION) if has_no_questions else None
+        inputs.processor.save(files.tokenizer, question)
     try:
         pieces = cached_file(
             inputs.tokenizer.name_or_path, SENTENCEPIECE_FILE, local_files_only=True

@@ -48,6 +48,11 @@ def why_converter(task: Task) -> str | None:
     if that would not help."""
     if not task.spec.traits.has_sequences:
         raise UserError("--gguf is for language models, and this run's classifies images")
+    if task.spec.traits.takes_pictures:
+        raise UserError(
+            "--gguf is not for a run with pictures, because the file would lack the model's "
+            "encoder of pictures; the export is for transformers, peft and `p2pdiloco sample`"
+        )
     if not task.spec.architecture.config:
         return None
     config = _config_of(task).get_text_config()

@@ -8,6 +8,8 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.paths import locate
+from p2pdiloco.data.pictures.processor import PictureProcessor
+from p2pdiloco.data.pictures.template import with_picture_template
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tokenizer import load_tokenizer
@@ -54,8 +56,16 @@ class Inputs:
     def tokenizer(self) -> PreTrainedTokenizerBase:
         """The run's tokenizer, whose template has the system message that the run begins with."""
         tokenizer = self._load_tokenizer()
+        if self.draft.traits.takes_pictures:
+            is_named = self.draft.data.chat_template is not None
+            tokenizer = with_picture_template(tokenizer, keeps_own=is_named)
         system = self._default_system_message(tokenizer)
         return with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+
+    @cached_property
+    def processor(self) -> PictureProcessor:
+        """The processor of a run with pictures."""
+        return PictureProcessor(self.tokenizer, self.draft.data.image_size)
 
     def _default_system_message(self, tokenizer: PreTrainedTokenizerBase) -> str | None:
         """Returns the system message that the template is to add."""

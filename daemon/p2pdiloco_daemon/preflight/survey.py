@@ -9,14 +9,15 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import length_advice
-from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Record
+from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -27,7 +28,7 @@ from p2pdiloco_daemon.system.processes.call import serve
 SEQUENCE_LENGTH_MAX = 4096
 """Every member needs memory for the longest example, so more than this is the owner's decision."""
 
-ROWS_READ, CHARACTERS_READ, EXAMPLES_MADE = 10_000, 1 << 24, 200
+CHARACTERS_READ, EXAMPLES_MADE = 1 << 24, 200
 """Each takes about a second."""
 
 
@@ -47,10 +48,10 @@ def survey(request: SurveyRequest) -> Survey:
             "empty line and the answer; an instruct model would learn the answers alone"
         )
     wanted = draft.data_format if draft.task else None
-    records = _first_records(data, inputs)
+    records = _first_records(data, wanted, inputs)
     if CLASS_NUMBERS in inputs.report.warnings and "data.class_names" not in request.fixed:
         data = data.model_copy(update={"class_names": True})
-        records = _first_records(data, inputs)
+        records = _first_records(data, wanted, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
     # The longest percent is not worth every member's memory.
     sample = records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)]
@@ -92,10 +93,12 @@ def survey(request: SurveyRequest) -> Survey:
     )
 
 
-def _first_records(data: DataSpec, inputs: Inputs) -> list[Record]:
+def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
     """Returns the start of the data, from its longest record to its shortest."""
     records, num_left = [], CHARACTERS_READ
-    for record in islice(read_records(data, inputs.base, inputs.report), ROWS_READ):
+    reader = reader_for(task, data, inputs.tokenizer)
+    numbered = reader.records(reader.sources(inputs.base, inputs.report), inputs.report)
+    for _, record in islice(numbered, reader.rows_surveyed):
         records.append(record)
         if (num_left := num_left - num_characters(record)) < 0:
             break

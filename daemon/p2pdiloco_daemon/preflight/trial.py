@@ -169,6 +169,7 @@ def _try_in_room(
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained
     difference = require_same_logits(model, logits, expected)
+    task.require_faithful(model)
     step = _take_step(built, workload, task.files, model, room, precision)
     if workload.generates:
         held = precision if precision in HALVES else room.precision

@@ -73,7 +73,7 @@ def settled_columns(
         raise UserError(choice.refusal)
     if not choice.is_found:
         raise UserError(_not_found(names, choice))
-    if not (named or choice.examples) and (error := _read_error(data, base)):
+    if not (named or choice.examples) and (error := read_error(data, base)):
         if must_settle:
             raise error
         return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
@@ -100,7 +100,7 @@ def _choose(request: _Request) -> ColumnChoice:
     return choose_columns(**dict(request))
 
 
-def _read_error(data: DataSpec, base: Path) -> UserError | None:
+def read_error(data: DataSpec, base: Path) -> UserError | None:
     """Returns why the start of local files cannot be read. They may yet be a table, and a spec that
     was written for them now would be used without its columns once they are mended."""
     if not data.paths:

@@ -104,6 +104,15 @@ def rl_draft(
     return for_rl(pretrained, **keys)
 
 
+def config_of(model: str) -> Mapping[str, object]:
+    """Returns the config of a folder or of a name on the hub; an empty one if it cannot be read."""
+    if os.path.exists(os.path.expanduser(model)):
+        return _config_in(model)
+    with suppress(Exception):  # `pretrained_draft` reports whatever the hub client raises.
+        return _read_config(_fetch(checkpoint_of(model, None)))
+    return {}
+
+
 def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:
     """Returns whether the preset, the model's folder or the data is for images. No hub is asked."""
     if preset:

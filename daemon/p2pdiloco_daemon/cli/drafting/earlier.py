@@ -24,6 +24,7 @@ from p2pdiloco_daemon.cli.drafting.drafts import (
     hub_name_in,
     suggests_vision,
 )
+from p2pdiloco_daemon.cli.drafting.pictures import has_pictures
 from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -62,7 +63,9 @@ def find_start(options: DraftOptions, base: Path) -> Start:
     if not _is_adapter(model):
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(replace(options, model=model), notes, tokenizer=elsewhere)
-    if suggests_vision(options.data, None, None) or task_traits(options.task).classifies_images:
+    traits = task_traits(options.task)
+    has_classes = suggests_vision(options.data, None, None) and not has_pictures(options)
+    if traits.classifies_images or has_classes:
         raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))
     checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)

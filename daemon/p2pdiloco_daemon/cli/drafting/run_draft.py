@@ -24,6 +24,11 @@ from p2pdiloco_daemon.cli.drafting.drafts import (
 )
 from p2pdiloco_daemon.cli.drafting.earlier import find_start
 from p2pdiloco_daemon.cli.drafting.fitting import fitted, has_config
+from p2pdiloco_daemon.cli.drafting.pictures import (
+    picture_columns,
+    refuse_text_model,
+    with_picture_task,
+)
 from p2pdiloco_daemon.cli.drafting.spec_file import name_from
 from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
 from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, with_settings
@@ -49,7 +54,7 @@ def draft_run(
 ) -> tuple[RunSpec, list[str]]:
     """Returns the draft for `file`, and notes on what was chosen for the owner. Raises UserError.
 
-    If the file exists, the draft is only compared with it, so the data is not read. With
+    If the file exists, the draft is only compared with it, and is not fitted to the data. With
     `must_settle_columns`, the owner is asked for columns that are unclear, and not just warned.
     """
     if options.epochs and options.own_data:
@@ -95,8 +100,14 @@ def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
     """Returns the draft as far as it follows from the options, without columns or a look at the
     rows of the data."""
     start = find_start(options, file.parent)
-    of_its_kind = _rl_draft if options.is_rl else _data_draft
-    draft = start.applied_to(of_its_kind(start.options, file))
+    if options.is_rl:
+        draft = _rl_draft(start.options, file)
+    else:
+        is_new = not os.path.lexists(file)
+        if is_new:
+            refuse_text_model(start.options)
+        draft = _data_draft(with_picture_task(start.options, may_ask_hub=is_new), file)
+    draft = start.applied_to(draft)
     if options.max_tokens:
         draft = _with_max_tokens(draft, options.max_tokens)
     if options.eval_data:
@@ -120,6 +131,9 @@ def _default_end_note(epochs: float) -> str:
 def _with_columns(
     draft: RunSpec, base: Path, options: DraftOptions, must_settle: bool
 ) -> tuple[RunSpec, list[str]]:
+    if draft.traits.takes_pictures:
+        settings, on_pictures = picture_columns(options)
+        return with_settings(draft, settings), on_pictures
     keys: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
     notes: list[str] = []
     checkpoint = draft.model.checkpoint
@@ -150,6 +164,13 @@ def _data_draft(options: DraftOptions, file: Path) -> RunSpec:
     task = options.task
     data = data_of(options.data, base, is_own=options.own_data)
     adapter = AdapterSpec() if options.adapter == "lora" else None
+    if task_traits(task).takes_pictures:
+        if model is None or options.adapter == "none":
+            raise UserError(
+                "chats with pictures train an adapter on a pretrained vision-language model; name "
+                "one with --model, and leave out --adapter none"
+            )
+        adapter = AdapterSpec()
     if adapter and model is None:
         raise UserError("--adapter needs --model, the pretrained model to adapt")
     if task_traits(task).has_reference and not adapter:

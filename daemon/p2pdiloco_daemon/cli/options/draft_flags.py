@@ -63,8 +63,9 @@ def _add_model_options(parser: argparse._ActionsContainer, adapter: str) -> None
         "--task",
         type=_task_name,
         metavar="{" + ",".join(_built_in_tasks()) + "}",
-        help="what to learn; chat is SFT, dpo learns from preference pairs, and rl from the "
-        "rewards in --code; also PACKAGE:NAME, the task of an installed package (default: as the "
+        help="what to learn; chat is SFT, dpo learns from preference pairs, pictures from chats "
+        "about pictures, and rl from the rewards in --code; "
+        "also PACKAGE:NAME, the task of an installed package (default: as the "
         "data suggests)",
     )
 
