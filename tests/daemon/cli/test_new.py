@@ -224,11 +224,10 @@ def test_a_table_that_a_run_need_not_have_is_there_as_comments() -> None:
 def test_every_key_of_the_spec_is_in_the_draft() -> None:
     vision = parse_spec('name = "a"\ntask = "vision"\ndata.paths = ["photos"]', "run.toml")
     text = draft_text(RunSpec(name="a"), all_keys=True) + draft_text(vision, all_keys=True)
-    dpo = parse_spec(
-        'name = "a"\ntask = "dpo"\nmodel.checkpoint = "b"\ndata.paths = ["c"]\n[adapter]',
-        "run.toml",
-    )
-    text += draft_text(dpo, all_keys=True)
+    adapted = 'model.checkpoint = "b"\ndata.paths = ["c"]\n[adapter]'
+    for task in ("dpo", "pictures"):
+        draft = parse_spec(f'name = "a"\ntask = "{task}"\n{adapted}', "run.toml")
+        text += draft_text(draft, all_keys=True)
     keys = {line.lstrip("# ").split(" =")[0] for line in text.splitlines()} | {"module"}
     for section in (ModelSpec, DataSpec, InnerSpec, OuterSpec, SyncSpec, RlSpec):
         assert set(section.model_fields) <= keys
