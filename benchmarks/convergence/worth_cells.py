@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from pydantic import JsonValue
+
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
 from benchmarks.convergence.vision_workload import FASHION_MNIST, VisionWorkload
 from benchmarks.convergence.workloads import Workload
@@ -50,7 +52,7 @@ class Cell:
 _TEXT = TextWorkload(DENSE)
 _WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
 _TEXT_1M = TextWorkload({**DENSE, **_WIDER, "num_attention_heads": 4, "num_key_value_heads": 4})
-_EXPERTS = {
+_EXPERTS: dict[str, JsonValue] = {
     "model_type": "qwen3_moe",
     "num_experts": 8,
     "num_experts_per_tok": 2,
@@ -71,8 +73,12 @@ _TEXT_LADDER = {
 }
 """The best of a few batches and factors on seed 0. Their neighbours were within 0.005. That of 16
 is extrapolated."""
-_EXPERTS_LADDER = {1: Rung(8, 1.2), 2: Rung(8, 1.4), 4: Rung(8, 1.7)}
-_VISION_LADDER = {1: Rung(16, 0.5), 2: Rung(16, 0.6), 4: Rung(16, 0.7)}
+_EXPERTS_LADDER = {1: Rung(8, 1.0), 2: Rung(8, 1.2), 4: Rung(8, 1.4)}
+"""Two machines are tuned on seed 0: batches of 4 are worse, and the factors 1.0 and 1.4 are within
+0.001 of each other. The other rungs have that batch, and rates that grow as those of text do."""
+_VISION_LADDER = {1: Rung(16, 0.4), 2: Rung(16, 0.6), 4: Rung(32, 0.7)}
+"""For two and four machines, the best of four and of three settings on seed 0. That of one machine
+is extrapolated."""
 
 JOBS = {
     "text": Job(_TEXT, 614_400, LENGTH, _TEXT_LADDER),
