@@ -233,7 +233,7 @@ function drawPacing(status) {
   const percent = (x) => (x === null ? NONE : `${(100 * x).toFixed(0)} %`);
   const bound = (b) => `${span(b.bound_s)} for 95 % (held for ${percent(b.coverage)}), ${percent(b.late)} late`;
   const served = pacing.target_s === null
-    ? [["Served here", "nothing that tells of it"]]
+    ? [["Served here", "no answer times reported yet"]]
     : [[pacing.per_token ? "Per token, at most" : "Answers, at most", span(pacing.target_s)],
        ["Without a merge", bound(pacing.quiet)],
        ["During a merge", bound(pacing.syncing)],
