@@ -1,7 +1,8 @@
-"""Checks and converts single values of a row.
+"""Checks and converts the cells of a row, for the readers of all file formats.
 
-What a file says about a value beyond JSON's types travels with it, in a subclass of its type. It
-matters only if the value's column is learnt, which `values.py` checks.
+A file may say more about a value than JSON's types can express, such as its number format. The
+value is then an instance of a subclass, which carries that information. The information matters
+only if the value's column is learnt, and `values.py` checks it.
 """
 
 import json
@@ -18,13 +19,17 @@ Row = tuple[str, JsonValue | RowError]
 """A row's location, and its value or the reason why it could not be parsed."""
 
 NAME_CHARACTERS_MAX = 500
-"""A report keeps this much of a column's name. Those of a form are whole questions."""
+"""The most characters of a column's name that a report keeps. In a survey, the names of the columns
+are whole questions."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class NoText(str):
-    """Stands for a cell that holds no text. It is empty where the cell counts as a gap."""
+    """Stands in for a cell that holds no text.
+
+    The string is empty if the cell counts as missing.
+    """
 
     content: str
     """What the cell holds, as in "an error value"."""
@@ -36,7 +41,7 @@ class NoText(str):
 
 
 class Binary(NoText):
-    """Stands for a cell of binary data, which it keeps for a reader of pictures."""
+    """Stands in for a cell of binary data, and keeps the bytes for the reader of pictures."""
 
     data: bytes
 
@@ -76,10 +81,11 @@ class WrittenNumber(float):
 
 
 class ClassNumber(int):
-    """The number of a class in a column that has names for its classes."""
+    """The number of a class, in a column whose file also records the names of the classes."""
 
     name: str | None
-    """None for a number without a class, such as the -1 of an unlabelled row."""
+    """The name of the class, or None if the number has no class, like the -1 of an unlabelled
+    row."""
 
     def __new__(cls, number: int, name: str | None = None) -> Self:
         cell = super().__new__(cls, number)
@@ -88,10 +94,12 @@ class ClassNumber(int):
 
 
 def _json_float(text: str) -> float:
+    """Parses a JSON float, and keeps its text if Python would drop trailing zeros."""
     return WrittenNumber(text) if text.endswith("0") and "e" not in text.lower() else float(text)
 
 
 def _without_duplicates(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
+    """Builds a JSON object, and raises RowError if a key occurs twice with different values."""
     table = dict(pairs)
     if len(table) < len(pairs) and any(table[key] != value for key, value in pairs):
         raise RowError("a key occurs twice in one object")
@@ -104,10 +112,12 @@ JSON_DECODER = json.JSONDecoder(
     parse_float=_json_float,
     parse_constant=lambda _name: None,
 )
-"""A lenient decoder: it accepts raw tabs in strings, and reads NaN, pandas' gap, as null."""
+"""A lenient decoder. It accepts raw tabs in strings, and reads NaN, which pandas writes for a
+missing value, as null."""
 
 
 def parse_json(text: str, what: str) -> JsonValue:
+    """Parses JSON leniently, or raises RowError. `what` names the text in the error message."""
     try:
         value: JsonValue = JSON_DECODER.decode(text)
     except (ValueError, RecursionError) as error:
@@ -116,6 +126,7 @@ def parse_json(text: str, what: str) -> JsonValue:
 
 
 def json_problem(error: ValueError | RecursionError, what: str) -> str:
+    """Returns the cause of a failure to parse JSON, in words for the user."""
     if isinstance(error, json.JSONDecodeError):
         return (
             f"{what} is not valid JSON ({error.msg.removesuffix(' at').removesuffix(' starting')})"
@@ -126,7 +137,10 @@ def json_problem(error: ValueError | RecursionError, what: str) -> str:
 
 
 def structured(value: JsonValue, what: str) -> JsonValue:
-    """Returns a list or object, which a table may hold as a string of JSON."""
+    """Parses a string as JSON, since a table may store lists and objects as strings.
+
+    A blank string gives None, and any other value is returned unchanged.
+    """
     if isinstance(value, str):
         value = parse_json(value, what) if value.strip() else None
         check_value(value)
@@ -134,7 +148,7 @@ def structured(value: JsonValue, what: str) -> JsonValue:
 
 
 def check_value(value: object, depth: int = 1) -> None:
-    """Refuses deep nesting, broken characters and types that JSON does not have."""
+    """Raises RowError for deep nesting, broken characters and types that JSON does not have."""
     if isinstance(value, str):
         if not value.isascii() and _SURROGATE.search(value):
             raise RowError("the text has half of a Unicode character (a lone surrogate)")
@@ -148,7 +162,7 @@ def check_value(value: object, depth: int = 1) -> None:
 
 
 def as_text(value: JsonValue, what: str) -> str:
-    """Returns a string as it is, a number or truth value written out, and "" for a gap."""
+    """Returns a single value as text, or "" if it is missing. A list or object raises RowError."""
     if isinstance(value, list | dict):
         raise RowError(
             f"{what} is {'a list' if isinstance(value, list) else 'an object'}, not text"
@@ -181,5 +195,5 @@ def is_blank(value: JsonValue) -> bool:
 
 
 def take(fields: dict[str, JsonValue], *keys: str) -> JsonValue:
-    """Removes the first of the keys that is there, and returns its value."""
+    """Removes the first of `keys` that `fields` has and returns its value, or else returns None."""
     return next((fields.pop(key) for key in keys if key in fields), None)

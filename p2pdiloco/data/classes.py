@@ -1,4 +1,4 @@
-"""Finds the classes among the answers of a classifier, and those that are spelt in several ways."""
+"""Finds the classes in a classifier's answers, and warns of classes with several spellings."""
 
 import json
 import re
@@ -11,16 +11,19 @@ from decimal import Decimal
 from p2pdiloco.data.records import Answers, Conversation
 
 CLASSES_MAX = 2000
-"""More different answers are not told apart. Few sets of intents or topics have a tenth as many."""
+"""The most distinct answers that are counted separately. Few sets of intents or topics have a tenth
+as many."""
 
 CLASS_CHARACTERS_MAX = 120
-"""A longer answer is not the name of a class."""
+"""The longest answer that can be the name of a class."""
 
 OTHERS_SHARE_MAX = 0.1
-"""A classifier's data may have this share of answers that are no classes, as in damaged rows."""
+"""The most answers that are not classes, such as those of damaged rows, that a classifier's data
+may have, relative to the answers that are classes."""
 
 GROUPS_SHOWN, SPELLINGS_SHOWN = 5, 4
-"""A warning stays a few lines long. `check --json` lists all classes."""
+"""The most classes, and spellings of each, that a warning shows, so that it stays a few lines long.
+`check --json` lists all classes."""
 
 _NUMBER = re.compile(r"[-+]?\d+(\.\d+)?", re.ASCII)
 _MEANINGFUL = re.compile(r"(^-(?=\d)|(?<=\d)[.,:/-](?=\d)|(?<=^\w)-$|[#%*])")
@@ -28,7 +31,7 @@ _MEANINGFUL = re.compile(r"(^-(?=\d)|(?<=\d)[.,:/-](?=\d)|(?<=^\w)-$|[#%*])")
 
 
 def count_answer(conversation: Conversation, answers: Answers) -> None:
-    """Counts the last answer, or each label of one that is a list."""
+    """Counts the conversation's last answer in `answers`, or each label if the answer is a list."""
     if conversation.rejected:
         return
     for label in _labels(str(conversation.messages[-1].get("content") or "")):
@@ -40,7 +43,10 @@ def count_answer(conversation: Conversation, answers: Answers) -> None:
 
 
 def classes_among(answers: Answers) -> dict[str, int]:
-    """Returns the examples of each class, from the largest, or nothing if answers seldom repeat."""
+    """Returns the number of examples of each class, largest first.
+
+    The result is empty if the answers do not look like classes, for example if they seldom repeat.
+    """
     counts = answers.counts
     total = sum(counts.values())
     repeats = 2 * len(set(map(_folded, counts))) <= total
@@ -65,7 +71,10 @@ def spelling_warnings(classes: Mapping[str, int]) -> Iterator[str]:
 
 
 def _labels(answer: str) -> list[str]:
-    """Returns the names in a list of JSON. Any other answer, also the empty list, is one label."""
+    """Returns the labels in a JSON list.
+
+    Any other answer, even an empty list, is a single label.
+    """
     if answer.startswith("["):
         with suppress(ValueError, RecursionError):
             items = json.loads(answer)
@@ -85,5 +94,5 @@ def _folded(name: str) -> str:
 
 
 def _is_written(character: str) -> bool:
-    """Tells whether a character is neither punctuation, nor a blank, nor invisible."""
+    """Returns whether a character is visible and is not punctuation."""
     return unicodedata.category(character)[0] not in "PZC"

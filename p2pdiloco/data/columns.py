@@ -1,10 +1,11 @@
 """Chooses which columns of a table a new run learns.
 
-Every column is used, or left out. A choice is *clear* if no column that it leaves out could be the
-input or the answer, and the used ones could not change places. Any other choice is a guess, which
-the owner must confirm.
+Every column is either used or left out. A choice is *clear* if no column that it leaves out could
+be the input or the answer, and the used columns could not swap roles. Any other choice is a guess,
+which the owner must confirm.
 
-The choice is written into a new spec. Reading never guesses, so that a spec keeps its meaning.
+The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
+meaning.
 """
 
 import re
@@ -23,13 +24,14 @@ from p2pdiloco.display import escaped
 from p2pdiloco.spec import DataSpec
 
 Keys = dict[str, str | list[str] | bool]
-"""Keys of [data]: those that name columns, and `header`."""
+"""Keys of the spec's [data] table with their values: the keys that name columns, and `header`."""
 
 DOCUMENT_CHARACTERS = 1000
-"""Texts of this mean length are as likely a corpus as the inputs of a classifier."""
+"""From this mean length on, texts are as likely to be a corpus as the inputs of a classifier."""
 
 CRAWL_COLUMNS_MIN = 4
-"""Documents with so many columns of bookkeeping are a published corpus, such as FineWeb."""
+"""Documents with at least this many bookkeeping columns count as a published corpus, such as
+FineWeb."""
 
 _SIDE_KEYS = {"chosen_column", "rejected_column"}
 _USER_MESSAGE = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human)["']""", re.IGNORECASE)
@@ -46,24 +48,31 @@ _WORSE = re.compile("bad|worse|wrong|incorrect|los[et]|negative|reject|disprefer
 
 @dataclass(frozen=True, slots=True)
 class ColumnChoice:
+    """The columns that a new run should learn, and how certain that choice is."""
+
     keys: Keys = field(default_factory=dict)
-    """The keys to set, with those that the owner has named. The usual shapes need none."""
+    """The keys to set, including those that the owner has named. Rows of a usual shape need
+    none."""
     is_clear: bool = True
-    """False if `keys` are only the likeliest reading."""
+    """False if `keys` are only the likeliest interpretation, which the owner must confirm."""
     other_reading: Keys = field(default_factory=dict)
-    """A reading that is too unlikely for a question, but worth a warning."""
+    """Another interpretation, which is too unlikely to ask the owner about, but worth a warning."""
     examples: dict[str, str] = field(default_factory=dict)
-    """A value of each column."""
+    """An example value for each column."""
     is_found: bool = True
     """False if the data has a table, but none with all the columns that the owner has named."""
     refusal: str = ""
-    """Why no choice of columns can make the data usable."""
+    """The reason why no choice of columns can make the data usable, or ""."""
 
 
 def choose_columns(
     data: DataSpec, base: Path, named: Keys, *, wants_pairs: bool, may_lack_header: bool
 ) -> ColumnChoice:
-    """Completes the keys that the owner has `named`, from a sample of the data."""
+    """Completes the keys that the owner has `named`, from a sample of the data.
+
+    `wants_pairs` says that the task needs preference pairs. With `may_lack_header`, a first line
+    that looks like data is read as a row, and the columns are named by their positions.
+    """
     names = names_in(named)
     may_be_positions = all(name.isdecimal() for name in names)
     sample = sample_table(data, base) if may_be_positions else None
@@ -91,7 +100,7 @@ def names_in(keys: Keys) -> list[str]:
 
 
 def names_under(key: str, keys: Keys) -> list[str]:
-    """Like `names_in` for one key, which may be absent."""
+    """Returns the normalized names of the columns that one key names, or none if it is absent."""
     value = keys.get(key, [])
     if isinstance(value, bool):
         return []
@@ -122,6 +131,7 @@ def _prompt(inputs: Sequence[str]) -> Keys:
 
 
 def _choice(table: Table, sample: TableSample, named: Keys, wants_pairs: bool) -> ColumnChoice:
+    """Chooses the columns by the rule that fits the named keys and the shape of the rows."""
     shape = sample.usual_shape
     has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
     has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
@@ -140,10 +150,13 @@ def _choice(table: Table, sample: TableSample, named: Keys, wants_pairs: bool) -
 
 
 def _usual(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
-    """The reader recognizes a prompt and its answer. Only the prompt can be incomplete."""
+    """Chooses for rows whose prompt and answer the reader recognizes by their column names.
+
+    The only open question is whether further columns belong to the prompt.
+    """
     prompt, answer = shape
     if not any(isinstance(row.get(prompt), str) for row in table.rows):
-        return ColumnChoice()  # It is a chat, which is whole.
+        return ColumnChoice()  # The prompt is a chat, which needs no further input.
     inputs = [prompt, *(name for name in CONTEXTS if table.examples.get(name) and name != prompt)]
     unused = [
         each
@@ -155,7 +168,7 @@ def _usual(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
     if any(each.name == prompt == "user" and not each.is_prose for each in table.columns):
         texts = [each for each in unused if each.is_prose and not each.is_named_answer]
         further = [c.name for c in texts if not table.repeats_others(c.name, shape)] or further
-        inputs.remove(prompt)  # It holds users' names.
+        inputs.remove(prompt)  # The column holds the names of users, not their messages.
     if not further:
         return ColumnChoice()
     inputs += further
@@ -169,8 +182,8 @@ def _further_inputs(
 ) -> list[str]:
     """Returns the unused columns without which the prompt may be incomplete.
 
-    Their names can say so. Any varied column can also be what tells equal prompts apart, or an
-    option that an answer such as "B" refers to.
+    A column qualifies if it is named like an input. A column with varied values also qualifies if
+    it could tell equal prompts apart, or hold an option to which an answer such as "B" refers.
     """
     num_prompts = len({tuple(str(row.get(name)) for name in inputs) for row in table.rows})
     prompts_repeat = 2 * num_prompts <= len(table.rows)
@@ -190,7 +203,7 @@ def _further_inputs(
 
 
 def _is_named_like_an_input(column: Column) -> bool:
-    """Whether it is named like a part of a question, and does not just refer to one."""
+    """Returns whether a column is named like part of a question, and is not a reference to one."""
     if _NUMBERED_OPTION.fullmatch(column.name):
         return True
     return names_an_input(column.name) and (column.is_prose or bool(_OPTION.fullmatch(column.name)))
@@ -233,10 +246,10 @@ def _unnamed(table: Table) -> ColumnChoice:
 
 
 def _plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
-    """The column `text` is learnt by itself, which is clear unless another could be its answer."""
+    """Chooses to learn the column `text` alone, unless another column could be its answer."""
     others = [each for each in table.columns if each is not text and not each.is_bookkeeping]
     answers = [each for each in others if each.may_be_learnt and not each.is_descriptive]
-    if not answers and len(others) == 1:  # A note on the text may be what the table is for.
+    if not answers and len(others) == 1:  # The only annotation may be the intended answer.
         [only] = others
         is_class = only.is_answer and (len(table.columns) == 2 or not only.tells_origin)
         is_value = not (only.may_be_learnt or has_documents)
@@ -274,7 +287,7 @@ def _pairs(table: Table, named: Keys) -> ColumnChoice:
         return ColumnChoice(pair(inputs, *sides) if named else {})
     begin_alike = _begin_alike(table, *sides)
     prompts = [each for each in rest if each.is_named_prompt]
-    if not (prompts or (begin_alike and named)):  # Naming only the sides says that they have it.
+    if not (prompts or (begin_alike and named)):  # Naming only the sides implies no prompt column.
         texts = [c for c in rest if c.is_prose or not (begin_alike or c.repeats or c.is_numeric)]
         prompts = [each for each in texts if not table.repeats_others(each.name, sides)]
     if not prompts:
@@ -309,8 +322,10 @@ def _varying_winner(table: Table, guess: Keys) -> str:
 def _guessed_sides(
     rest: list[Column], inputs: list[str], chosen: list[str], rejected: list[str]
 ) -> ColumnChoice | None:
-    """Takes the last columns for the sides that have no usual name, and the first for the prompt.
-    Returns None if there are too few."""
+    """Guesses that the last columns hold the unnamed sides of a pair, and the first its prompt.
+
+    Returns None if there are too few columns.
+    """
     num_missing = (not chosen) + (not rejected)
     rest = [each for each in rest if each.is_prose or each.is_named_prompt] or rest
     answers = [each.name for each in rest if not each.is_named_prompt][-num_missing:]
@@ -325,7 +340,7 @@ def _guessed_sides(
 
 
 def _begin_alike(table: Table, chosen: str, rejected: str) -> bool:
-    """Whether most pairs share a start that is long enough to be their prompt."""
+    """Returns whether the sides of most pairs share a start that is long enough to be a prompt."""
     rows = table.rows[:COMPARED_ROWS_MAX]
     pairs = [(str(row.get(chosen)), str(row.get(rejected))) for row in rows]
     texts = (each for each in pairs if not _ANSWER_MESSAGE.search(each[0]))

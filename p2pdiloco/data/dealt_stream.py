@@ -1,4 +1,8 @@
-"""Reads the data blocks that `protocol.dealer` assigns to the learner."""
+"""Reads the data blocks that `protocol.dealer` assigns to the learner.
+
+All members shuffle a shard in the same *shared order* and divide it into `SHARD_BLOCKS` blocks, so
+that members with different blocks train on different examples. A span is a range of blocks.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -14,9 +18,9 @@ _CURSORS = 1 << 62
 
 
 class Source(Protocol[E_co]):
-    """A stream in the node's own order that can also be read in the order that all share.
+    """A stream in the node's own order, which can also be read in the order that all nodes share.
 
-    A *turn* is one shard in one epoch: epoch * number of shards + shard.
+    A *turn* is one shard in one epoch. Its number is epoch * number of shards + shard.
     """
 
     cursor: int
@@ -24,39 +28,50 @@ class Source(Protocol[E_co]):
     def next_examples(self, n: int) -> Sequence[E_co]: ...
 
     def num_examples(self, turn: int) -> int | None:
-        """Returns the size of a turn's shard, or None if it is not here."""
+        """Returns the number of examples in a turn's shard, or None if the shard is missing."""
 
     def shared_examples(self, turn: int, places: range) -> Sequence[E_co]:
-        """Returns examples in the shared order. `num_examples` must just have been called for the
-        shard."""
+        """Returns the examples at these places of the turn's shared order.
+
+        The caller must just have called `num_examples` for the same turn.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class _Place(Generic[E]):
+    """The state of a `DealtStream` between two batches."""
+
     hand: tuple[Span, ...] = ()
-    """The blocks to come."""
+    """The assigned blocks that have not been read yet."""
     rest: tuple[E, ...] = ()
-    """The examples that the last batch has left of its last block."""
+    """The examples that are left over from the last block of the last batch."""
     begun: tuple[Span, ...] = ()
     """The blocks that the last batch has begun."""
     checksum: int = 0
 
 
 class DealtStream(Generic[E]):
-    """A stream of assigned blocks, which never waits. Blocks of a missing shard are put off, and
-    without any others, as before the first assignment, examples come in the source's order."""
+    """A stream of the examples in the assigned blocks, which never waits.
+
+    Blocks of a missing shard are postponed. When no block can be read, as before the first
+    assignment, the examples come in the source's own order.
+    """
 
     def __init__(self, source: Source[E]) -> None:
         self._source = source
         self._place: _Place[E] = _Place()
         self._before: tuple[int, int, _Place[E]] | None = None
-        """The cursor, that of the source, and the place before the last batch."""
+        """This stream's cursor, the source's cursor and the place, as they were before the last
+        batch."""
         self._begun: list[Span] = []
 
     @property
     def cursor(self) -> int:
-        """The position, equal on ranks that have drawn the same. Setting it back undoes the last
-        batch. Any other value only moves the source, since a restarted learner gets new blocks."""
+        """The position in the stream, which is equal on all ranks that have drawn the same batches.
+
+        Setting it to its previous value undoes the last batch. Any other value only moves the
+        source, since a restarted learner is assigned new blocks.
+        """
         return (self._source.cursor + self._place.checksum) % _CURSORS
 
     @cursor.setter
@@ -77,11 +92,12 @@ class DealtStream(Generic[E]):
         return [start // SHARD_BLOCKS for start, _ in self._place.hand]
 
     def deal(self, spans: Iterable[Span]) -> None:
-        """Replaces the blocks to come."""
+        """Replaces the unread blocks with `spans`, except for blocks that were recently begun."""
         hand = Spans([*self._begun, *self._place.begun]).outside(spans)
         self._place, self._before = replace(self._place, hand=tuple(hand)), None
 
     def next_batch(self, n: int) -> list[E]:
+        """Returns `n` examples from the assigned blocks, or from the source if those run out."""
         place = self._place
         self._before = self.cursor, self._source.cursor, place
         examples, hand, begun = list(place.rest), list(place.hand), list[Span]()
@@ -96,7 +112,11 @@ class DealtStream(Generic[E]):
         return examples[:n]
 
     def _draw(self, hand: list[Span], n: int) -> tuple[Span, Sequence[E]] | None:
-        """Takes whole blocks of one shard out of `hand`: those with `n` examples, or fewer."""
+        """Removes whole blocks of one shard from `hand`, and returns their span and their examples.
+
+        It takes enough blocks for `n` examples, unless the span or the shard ends earlier. Returns
+        None if `hand` has no block of a shard that this node holds.
+        """
         for i, (start, stop) in enumerate(hand):
             turn, first = divmod(start, SHARD_BLOCKS)
             if (size := self._source.num_examples(turn)) is None:

@@ -1,4 +1,7 @@
-"""Turns records into examples, lazily and in file order."""
+"""Tokenizes records (documents and conversations) into examples, lazily and in file order.
+
+Each task has an `Encoder`. This module has the encoders of the tasks `text` and `chat`.
+"""
 
 import json
 import re
@@ -33,22 +36,26 @@ from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
 
 BATCH_CHARACTERS = 1 << 18
-"""Text per call of the tokenizer, which takes some hundred bytes of memory for each character."""
+"""The characters at which a batch for the tokenizer is full. The tokenizer needs a few hundred
+bytes of memory for each character."""
 
 BATCH_ROWS = 1000
-"""Rows per call of the tokenizer, where they are short."""
+"""The most rows in one call of the tokenizer, which matters if the rows are short."""
 
 CHUNK_CHARACTERS = 1 << 14
 """A long document is tokenized in chunks of this size, which the tokenizer's threads share."""
 
 CONTEXT_CHARACTERS = 32
-"""Text before a chunk that is tokenized with it, so that it is not taken for a beginning."""
+"""The characters before a chunk that are tokenized with it, so that the tokenizer does not treat
+the chunk as the beginning of a text."""
 
 CHARACTERS_PER_TOKEN = (8, 16, 32, 64)
-"""Limits on how much of a long conversation is tokenized: the first that fills a sequence."""
+"""Increasing limits on how much of a long conversation is tokenized, in characters for each token
+that is needed. The first limit that yields a full sequence is used."""
 
 SPARE_TOKENS = 64
-"""The last tokens before a cut may differ from those of the whole text, and are not used."""
+"""The extra tokens that are made before a cut and then discarded, because the last tokens may
+differ from those of the whole text."""
 
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 _CHOSEN_ONLY = (
@@ -69,10 +76,10 @@ def to_examples(
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
 ) -> tuple[DataFormat, Iterator[Example]]:
-    """Returns the task and the examples. Without a task, the most common kind of record in the
-    first batch decides.
+    """Returns the task, and an iterator over the examples of the records.
 
-    The iterator raises UserError if nothing is usable.
+    If `task` is None, the kind of record that has the most text in the first batch decides it. The
+    iterator raises UserError if no record is usable.
     """
     task, encoder, numbered = choose_encoder(zip(repeat(0), records), data, task, tokenizer, report)
     pieces = encoder.pieces(record for _, record in numbered)
@@ -80,15 +87,21 @@ def to_examples(
 
 
 class Encoder(Protocol[_Piece]):
-    """Makes a task's examples. Its class takes the `DataSpec`, the tokenizer and a `DataReport`."""
+    """Makes a task's examples from records.
+
+    The constructor takes the `DataSpec`, the tokenizer and a `DataReport`.
+    """
 
     def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]:
-        """Parses, which is cheap, and is repeated after an interruption."""
+        """Turns records into the pieces to tokenize. This is cheap, so a resumed job repeats it."""
 
     def num_characters(self, piece: _Piece) -> int: ...
 
     def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]:
-        """Tokenizes. Pieces may be given in any portions."""
+        """Tokenizes pieces into examples.
+
+        The caller may divide the pieces among calls in any way.
+        """
 
 
 def choose_encoder(
@@ -98,7 +111,10 @@ def choose_encoder(
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
 ) -> tuple[DataFormat, Encoder[Any], Iterator[tuple[int, Record]]]:
-    """Returns the task as `to_examples` does, its encoder, and all of the numbered `records`."""
+    """Returns the task, its encoder, and an iterator that still has all the numbered `records`.
+
+    A task of None is guessed as in `to_examples`.
+    """
     if task is None:
         head = next(_batches(records, lambda item: num_characters(item[1])), [])
         in_chats = sum(num_characters(r) for _, r in head if isinstance(r, Conversation))
@@ -152,10 +168,12 @@ class ChatEncoder:
         self._unknown.require_mostly_known()
 
     def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
+        """Tokenizes the first `cut` characters of each chat."""
         texts = [chat.text[:cut] for chat in chats]
         return list(self._tokenizer(texts, add_special_tokens=False, verbose=False).encodings)
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
+        """Renders each conversation with the chat template, and reports the unusable records."""
         for record in records:
             self._report.num_characters += num_characters(record)
             if record.rejected:
@@ -175,6 +193,10 @@ class ChatEncoder:
             self._report.skip(cause, record.origin)
 
     def _example(self, chat: RenderedChat, encoding: Encoding) -> Example:
+        """Returns a chat's example, cut to the sequence length, or raises UnusableChatError.
+
+        `encoding` may cover only the start of the chat. More is tokenized if that is too short.
+        """
         for cut, longer in pairwise(self._cuts):
             if len(chat.text) > cut and len(encoding) < self._enough:
                 [encoding] = self._encode([chat], longer)
@@ -207,13 +229,16 @@ class ChatEncoder:
     def _new_example(
         self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
     ) -> Example:
-        """Returns the example of a chat's first tokens. It may raise UnusableChatError."""
+        """Builds the example from a chat's first tokens.
+
+        An override may raise UnusableChatError.
+        """
         return Example(tokens, is_target)
 
     def _mask(
         self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
     ) -> npt.NDArray[np.bool_]:
-        """Marks every token that overlaps an answer."""
+        """Returns the mask of the targets, which are all tokens that overlap an answer."""
         is_target = np.zeros(len(offsets), np.bool_)
         for start, end in self._template.answer_spans(chat):
             first = bisect_right(offsets, start, key=itemgetter(1))
@@ -227,7 +252,10 @@ class ChatEncoder:
 
 @dataclass(frozen=True, slots=True)
 class _ChatText(Document):
-    """A rendered conversation, whose special tokens are the template's."""
+    """A rendered conversation that is learnt as text.
+
+    The template has written its special tokens.
+    """
 
 
 class TextEncoder:
@@ -254,12 +282,14 @@ class TextEncoder:
         self._inside_character = continuation_ids(tokenizer)
 
     def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
+        """Yields the documents in chunks, each paired with the text that precedes it."""
         return _chunks(_as_documents(records, self._template, self._report, warn=self._is_guessed))
 
     def num_characters(self, piece: tuple[str, Document]) -> int:
         return len(piece[1].text)
 
     def examples(self, pieces: Iterable[tuple[str, Document]]) -> Iterator[Example]:
+        """Yields examples of at most the sequence length, which are cut between characters."""
         length, is_target = self._length, np.ones(self._length, np.bool_)
         is_target.flags.writeable = False
         rest: Tokens = np.empty(0, np.int64)
@@ -278,10 +308,12 @@ class TextEncoder:
             yield Continued(rest, is_target[: len(rest)])
 
     def _character_start(self, tokens: Tokens, end: int) -> int:
+        """Moves a cut at `end` back to the first token of its UTF-8 character, if that is near."""
         nearby = range(end - 1, end - 4, -1)
         return next((i for i in nearby if tokens.item(i) not in self._inside_character), end)
 
     def _encoded(self, chunks: Iterable[tuple[str, Document]]) -> Iterator[tuple[Document, Tokens]]:
+        """Yields each chunk with its tokens, including a document's start and end tokens."""
         if self._is_bytes:
             for _, chunk in chunks:
                 yield chunk, np.frombuffer(chunk.text.encode(), np.uint8).astype(np.int64)
@@ -302,10 +334,15 @@ class TextEncoder:
         return list(encoded["input_ids"])
 
     def _without(self, context: str, ids: list[int], text: str) -> list[int]:
+        """Removes the tokens of `context` from the start of `ids`.
+
+        If a token spans both the context and the text, `text` is tokenized on its own instead.
+        """
         before = self._encode([context])[0] if context else []
         return ids[len(before) :] if ids[: len(before)] == before else self._encode([text])[0]
 
     def _with_special_tokens(self, chunk: Document, ids: list[int]) -> list[int]:
+        """Adds the start tokens to a document's first chunk, and the end token to its last."""
         is_chat = isinstance(chunk, _ChatText)
         if chunk.is_first and not is_chat and ids[: len(self._start)] != self._start:
             ids = self._start + ids
@@ -316,7 +353,10 @@ class TextEncoder:
 
 
 def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
-    """Cuts documents anew where tokens do not merge, and yields each chunk after its context."""
+    """Cuts documents into chunks, if possible where no token spans the cut.
+
+    Yields pairs of a chunk's context, which is the text just before it, and the chunk.
+    """
     context = rest = ""
     for document in _terminated(documents):
         text, start = rest + document.text, 0
@@ -333,7 +373,7 @@ def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
 
 
 def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
-    """Gives a last piece to a document that breaks off, as one in a damaged file does."""
+    """Adds an empty last piece to each document that breaks off, as happens in a damaged file."""
     ending: list[Document] = []
     for document in documents:
         if document.is_first:
@@ -346,6 +386,10 @@ def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
 def _as_documents(
     records: Iterable[Record], template: ChatTemplate | None, report: DataReport, *, warn: bool
 ) -> Iterator[Document]:
+    """Yields the records as documents, and renders conversations as text for that.
+
+    With `warn`, the report says that conversations are learnt whole.
+    """
     for record in records:
         if record.rejected:
             report.warn(_CHOSEN_ONLY, record.origin)
@@ -373,6 +417,7 @@ def _as_documents(
 
 
 def _plain_text(conversation: Conversation) -> str:
+    """Joins the tools and the messages of a conversation with blank lines, without a template."""
     keys = (*REASONING_KEYS, "content", "tool_calls")
     turns = (turn.get(key) for turn in conversation.messages for key in keys)
     parts = filter(None, [conversation.tools, *turns])
@@ -386,6 +431,7 @@ def num_characters(record: Record) -> int:
 
 
 def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+    """Groups items into batches that end at `BATCH_CHARACTERS` or `BATCH_ROWS`."""
     batch, total = [], 0
     for item in items:
         batch.append(item)
@@ -398,6 +444,7 @@ def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[l
 
 
 def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
+    """Takes and yields only the first example. If there is none, a UserError lists the causes."""
     first = next(examples, None)
     if first is None:
         causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]

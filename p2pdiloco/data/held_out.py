@@ -1,4 +1,7 @@
-"""Chooses the rows to hold out, so that they are unseen and training loses little."""
+"""Chooses the rows to hold out for evaluation.
+
+Training must not see a held-out row, not even as a copy, and should lose little data.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
@@ -9,19 +12,23 @@ from p2pdiloco.spec.files import listed
 
 HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
-"""Every node downloads the held-out examples and evaluates on them."""
+"""The most held-out examples. Every node downloads them and evaluates on them."""
 
 DISTINCT_MIN = 200
-"""Of fewer different rows each is meant to be learnt, and three would measure next to nothing."""
+"""The fewest distinct rows from which any are held out. In smaller data every row is meant to be
+learnt, and an evaluation on three rows would say next to nothing."""
 
 WINDOWS_MIN, TEXT_TOKENS_MIN = 10, 50_000
-"""Text of this size can spare a window, although it has few because they are long."""
+"""Text with at least this many windows and tokens can spare a window, even if its windows are so
+long that there are fewer than `DISTINCT_MIN`."""
 
 REPEATS_MAX = 3
-"""A row that is repeated more than so many times as often as others is meant to be learnt."""
+"""A candidate is not held out if it occurs more than this many times as often as the rarest one.
+Such a row is meant to be learnt."""
 
 ALL_TRAINED_FILE = "all-trained.txt"
-"""Lies beside shards of which nothing is held out. As a file, it means nothing to older nodes."""
+"""The file beside the shards which says that nothing is held out. It is a file because older nodes
+then ignore it."""
 
 ALL_TRAINED = (
     "the data is too small or repetitive to spare examples, so all of it is trained on; the loss "
@@ -29,12 +36,16 @@ ALL_TRAINED = (
 )
 
 _RUN_BYTES, _STRIDE = 48, 16
-"""An overlap of their sum is always found."""
+"""`Copies` indexes a run of `_RUN_BYTES` at every `_STRIDE` bytes of a row, so it finds every
+overlap that is as long as their sum."""
 
 
 class Copies:
-    """Finds the rows that repeat some of `rows`: equal ones, chats of which one continues the
-    other, and windows that overlap because their text occurs twice."""
+    """An index of `rows` that finds which of them another row repeats.
+
+    Two rows are copies if they are equal, if one chat continues the other, or if two windows
+    overlap because their text occurs twice.
+    """
 
     def __init__(self, rows: Iterable[bytes], tokens_of: Callable[[bytes], bytes]) -> None:
         self._tokens_of = tokens_of
@@ -45,7 +56,10 @@ class Copies:
                 self._runs[tokens[start : start + _RUN_BYTES]].append((row, tokens, start))
 
     def repeated_by(self, row: bytes) -> set[bytes]:
-        """Looks up both ends of `row`, since an overlap includes one of them."""
+        """Returns the indexed rows that `row` repeats.
+
+        Only the two ends of `row` are looked up, since every overlap includes one of them.
+        """
         tokens, found = self._tokens_of(row), set[bytes]()
         starts = range(max(0, len(tokens) - _RUN_BYTES) + 1)
         for start in {*starts[:_STRIDE], *starts[-_STRIDE:]}:
@@ -61,9 +75,11 @@ class Copies:
 def hold_out(
     spool: Spool, tokens_of: Callable[[bytes], bytes], text_width: int | None
 ) -> list[bytes]:
-    """Returns the rows to hold out, or none if the data cannot spare any. Together with their
-    copies, they are at most twice the held-out share, or one. `text_width` is the bytes per token
-    of rows that are windows of text."""
+    """Returns the rows to hold out, or none if the data cannot spare any.
+
+    Together with their copies, they are at most twice `HELD_OUT_SHARE` of the rows, or a single
+    row. `text_width` is the number of bytes per token if the rows are windows of text, else None.
+    """
     rows = distinct(spool, DISTINCT_MIN)
     is_much_text = text_width and sum(map(len, rows)) >= text_width * TEXT_TOKENS_MIN
     if len(rows) < (WINDOWS_MIN if is_much_text else DISTINCT_MIN):
@@ -81,17 +97,17 @@ def hold_out(
 
 
 def is_all_trained(spec: RunSpec) -> bool:
-    """Whether the run's held-out shard has training examples."""
+    """Returns whether nothing was held out, so that the held-out shard has training examples."""
     return bool(listed(spec, f"data/{ALL_TRAINED_FILE}"))
 
 
 def scored_on(spec: RunSpec) -> str:
-    """Returns the word that goes before the run's "loss"."""
+    """Returns "held-out" or "training-set", whichever describes the loss that the run reports."""
     return "training-set" if is_all_trained(spec) else "held-out"
 
 
 def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:
-    """Returns the first different rows, at most `count`."""
+    """Returns the first `count` distinct rows, or all of them if there are fewer."""
     found = dict[bytes, None]()
     for row in rows:
         found[row] = None
@@ -101,6 +117,6 @@ def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:
 
 
 def spread(spool: Spool, count: int) -> list[bytes]:
-    """Returns evenly spaced rows, in an order of which every prefix is spread too."""
+    """Returns `count` evenly spaced rows, ordered so that every prefix is evenly spread too."""
     strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])
     return spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])

@@ -19,12 +19,15 @@ if TYPE_CHECKING:
 
 RETRIES = 14
 RETRY_PAUSE_MAX_S = 30.0
-"""Pauses double from a second to this, which makes five minutes. `Retry-After` comes first."""
+"""The longest pause between retries. Pauses double from one second, so all retries together take
+five minutes. A server's `Retry-After` takes precedence."""
 
 
 def dataset_files(name: str, data: DataSpec) -> list[str]:
-    """Returns the paths or URLs of the files in the spec's configuration and split; for a slice,
-    those of all splits, or none if `datasets` has only its cache."""
+    """Returns the paths or URLs of the files in the spec's configuration and split.
+
+    For a slice, it returns the files of all splits, or none if `datasets` has only its cache.
+    """
     import datasets
 
     with explained(f'data.dataset "{name}"'):
@@ -41,12 +44,15 @@ def dataset_files(name: str, data: DataSpec) -> list[str]:
 
 
 def is_selection(split: str) -> bool:
-    """Whether the split is a slice such as `train[:10%]`, or `all`."""
+    """Returns whether the split is a slice such as `train[:10%]`, or `all`."""
     return "[" in split or split == "all"
 
 
 def selected_rows(name: str, data: DataSpec, *, keeps_pictures: bool = False) -> Iterator[Row]:
-    """The rows of such a split. `datasets` has to count them, so it caches and parses them all."""
+    """Yields the rows of a split for which `is_selection` is true.
+
+    `datasets` has to count the rows, so it caches and parses all of them first.
+    """
     import datasets
 
     with explained(f'data.dataset "{name}"'):
@@ -71,7 +77,7 @@ def open_remote(url: str) -> IO[bytes]:
     from huggingface_hub import HfFileSystemFile
 
     class PatientFile(HfFileSystemFile):
-        """The hub's own file gives up after 23 s."""
+        """A hub file that retries for longer. The hub client's own class gives up after 23 s."""
 
         def _fetch_range(self, start: int, end: int) -> bytes:
             return _download(self.url(), start, min(end, self.size))
@@ -81,14 +87,18 @@ def open_remote(url: str) -> IO[bytes]:
 
 
 def _file_system() -> "HfFileSystem":
-    """With the arguments of `datasets` it is the same instance, which has listed the files."""
+    """Returns the hub's file system.
+
+    The arguments are the ones that `datasets` uses, so we get the same cached instance, which has
+    already listed the files.
+    """
     from huggingface_hub import HfFileSystem, constants
 
     return HfFileSystem(endpoint=constants.ENDPOINT, token=None)
 
 
 def _download(url: str, start: int, end: int) -> bytes:
-    """The hub client logs each retry with its reason."""
+    """Downloads a range of bytes with retries. The hub client logs each retry with its reason."""
     from huggingface_hub import constants
     from huggingface_hub.utils import (  # type: ignore[attr-defined]
         build_hf_headers,

@@ -1,4 +1,4 @@
-"""Judges the prepared examples: whether the data has arrived in them, and whether answers end."""
+"""Checks the prepared examples, and warns of lost data and of answers without an end token."""
 
 from collections.abc import Iterable, Iterator
 
@@ -15,7 +15,7 @@ from p2pdiloco.spec.traits import TRAITS
 
 
 class Judge:
-    """Counts the examples that pass through `observed`."""
+    """Collects statistics on the examples that pass through `observed`, and derives warnings."""
 
     def __init__(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> None:
         self._ends = end_of_turn_ids(tokenizer) if TRAITS[task].imitates_answers else []
@@ -26,6 +26,7 @@ class Judge:
         self._has_chats = TRAITS[task].marks_answers
 
     def observed(self, examples: Iterable[Example]) -> Iterator[Example]:
+        """Yields the examples unchanged, and counts their targets and their missing end tokens."""
         for example in examples:
             targets = example.tokens[1:][example.is_target[1:]]
             self._examples_with[targets] += 1
@@ -35,13 +36,17 @@ class Judge:
         self._is_whole = True
 
     def key_tokens(self) -> list[int]:
-        """Returns the targets that a model must be able to write: added ones and common ones."""
+        """Returns the targets that a model must be able to write: added tokens and common
+        tokens."""
         matters = self._examples_with >= max(1, NOTABLE_SHARE * self._num_examples)
         matters[self._added] = self._examples_with[self._added] > 0
         return np.flatnonzero(matters).tolist()
 
     def warnings(self, report: DataReport, data: DataSpec, positions: int | None) -> Iterator[str]:
-        """A template without an end token is in `report` already."""
+        """Yields the warnings about the examples so far. `positions` is the model's longest input.
+
+        A chat template without an end token is not among them, since `report` has that warning.
+        """
         yield from loss_warnings(report, self._num_examples, positions)
         yield from spelling_warnings(classes_among(report.answers))
         if data.max_tokens and not self._is_whole:

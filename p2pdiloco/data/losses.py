@@ -1,4 +1,7 @@
-"""Says how much of the data is not learnt, by rows, length, columns or files, and what mends it."""
+"""Warns when much of the data is not learnt, and says how to fix that.
+
+"Loss" here means lost data: skipped rows, truncated text, unused columns and skipped files.
+"""
 
 import json
 import re
@@ -14,17 +17,20 @@ from p2pdiloco.data.rows import CLASS_NAME, EMPTY_TEXT
 from p2pdiloco.spec import DataSpec
 
 NOTABLE_SHARE = 0.1
-"""Fewer rows or less text than this are only listed in the report."""
+"""The share of rows or text from which a problem gets a warning. Smaller losses are only listed in
+the report."""
 
 MOST = 0.5
-"""The same for columns, files and empty rows, of which nearly all data has some to spare."""
+"""The share of text in unused columns, or of bytes in skipped files, above which there is a
+warning. Empty rows also matter only from half of the rows on. The share is high because nearly all
+data has some of these to spare."""
 
 _ROW = re.compile(r", (line|row) \d+($| = | \()")
-"""The place of a row, unless that is in another split."""
+"""Matches a place that names a row, unless the row belongs to another split."""
 
 
 def loss_warnings(report: DataReport, num_examples: int, positions: int | None) -> Iterator[str]:
-    """`positions` is the length that the model can take."""
+    """Yields a warning for each large loss of data. `positions` is the model's longest input."""
     rows = {why: note.count for why, note in report.skipped.items() if _ROW.search(note.places[0])}
     if rows.get(EMPTY_TEXT, 0) < num_examples:
         rows.pop(EMPTY_TEXT, None)
@@ -52,7 +58,10 @@ def loss_warnings(report: DataReport, num_examples: int, positions: int | None) 
 
 
 def length_advice(report: DataReport, positions: int | None = None) -> list[str]:
-    """Returns the length that nearly all of the overlong text fits, if there is such text."""
+    """Returns advice on the sequence length that would fit nearly all of the overlong text.
+
+    The list is empty if little of the text is too long.
+    """
     lengths, total = sorted(report.lengths), sum(report.lengths.values())
     if total <= NOTABLE_SHARE * report.num_characters:
         return []
@@ -69,7 +78,7 @@ def length_advice(report: DataReport, positions: int | None = None) -> list[str]
 
 
 def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:
-    """Warns if a spec names no columns, and `new` would choose some or ask about them."""
+    """Yields warnings if a spec names no columns, although `new` would choose some or ask."""
     is_named = data.prompt_column or data.messages_column or data.chosen_column
     if is_named or "text_column" in data.model_fields_set or not data.paths:
         return

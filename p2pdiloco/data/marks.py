@@ -1,4 +1,4 @@
-"""Reads the flags that say whether a row, message or part is to be learnt."""
+"""Reads *marks*: fields such as `weight` that say whether a row, message or part is learnt."""
 
 import re
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ _NUMBER = re.compile(r"[-+]?\d{1,20}(\.\d{0,20})?")
 def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
     """Returns the fields that are marks, each with whether it says to learn.
 
-    One whose value is neither yes nor no, such as a weight of 0.5, is not among them.
+    A field whose value is neither yes nor no, such as a weight of 0.5, is left out.
     """
     return {
         name: said == meaning
@@ -46,7 +46,11 @@ def mark_meaning(name: str) -> bool | None:
 
 
 def truth(value: JsonValue) -> bool | None:
-    """Reads yes or no from a truth value, 1, 0 or less, or the text of one, as in a CSV file."""
+    """Interprets a value as yes or no, or returns None if it is neither.
+
+    True and 1 mean yes. False, 0 and negative numbers mean no. The value may also be text, as in a
+    CSV file, including words such as "good" and "bad".
+    """
     value = as_stored(value)
     if isinstance(value, str):
         word = value[:50].strip().lower()

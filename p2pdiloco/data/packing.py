@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 RUN_TOKENS = 1 << 16
-"""Tokens that are joined and converted at once."""
+"""The number of tokens that are collected before they are joined and converted to bytes."""
 
 
 class Continued(Example):
@@ -30,9 +30,9 @@ def end_of_document_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
 def pack(
     examples: Iterable[Example], tokenizer: "PreTrainedTokenizerBase", length: int, width: int
 ) -> Iterator[bytes]:
-    """Yields windows of `length` + 1 tokens of `width` bytes each; the last may be shorter.
+    """Yields windows of `length` + 1 tokens of `width` bytes each. The last may be shorter.
 
-    Each begins with the last token of the one before, so every token is a target once.
+    Each window begins with the last token of the previous one, so every token is a target once.
     """
     stride, rest = length * width, b""
     for tokens in _joined(examples, tokenizer):

@@ -24,8 +24,8 @@ NO_PROMPT = "chosen and rejected have no prompt"
 
 PROMPT_WORDS_MIN = 3
 PROMPT_BYTES_MIN = 20
-"""A shared start below both limits, such as "I am", is more likely chance than a prompt. The second
-limit is for scripts that put no blanks between words."""
+"""A start that both sides share is more likely chance than a prompt if it is below both limits, as
+"I am" is. The limit in bytes is for languages that put no spaces between words."""
 
 _NOTE = re.compile(
     "chosen|rejected|preferred"
@@ -39,13 +39,13 @@ class PromptDoubt:
 
     text: str
     is_certain: bool
-    """Whether the pair is skipped. Otherwise its owner is warned."""
+    """Whether the pair is skipped. Otherwise the pair is kept, with a warning."""
 
 
 def rejected_column(cells: Cells, names: Sequence[str], *, has_chosen: bool) -> str | None:
-    """Returns which of `names` holds the rejected side, or None if the row is no pair.
+    """Returns which of `names` holds the rejected side, or None if the row is not a pair.
 
-    Without a chosen column, a column `rejected` may just say yes or no.
+    In a row without a chosen column, a column `rejected` may be a mere yes-or-no flag.
     """
     filled = [name for name in names if not is_blank(cells.get(name))]
     if has_chosen:
@@ -57,13 +57,15 @@ def rejected_column(cells: Cells, names: Sequence[str], *, has_chosen: bool) -> 
 
 
 def is_a_note(name: str) -> bool:
-    """Whether a column, such as `score_chosen` or `reason`, only comments on a row's answers."""
+    """Returns whether a column only comments on the answers, as `score_chosen` does."""
     return name not in CHOSEN and bool(_NOTE.search(name))
 
 
 def share_a_prompt(chosen: str, rejected: str) -> bool:
-    """Whether two texts begin alike for too long to do so by chance. A start such as "3+1=" is
-    short, but makes up most of both."""
+    """Returns whether two texts share a start that is too long to be chance.
+
+    A short start such as "3+1=" also counts if it makes up most of both texts.
+    """
     start = chosen[: num_shared(chosen, rejected)].strip()
     return not _is_short(start) or 2 * len(start) > max(len(chosen), len(rejected))
 
@@ -71,7 +73,10 @@ def share_a_prompt(chosen: str, rejected: str) -> bool:
 def prompt_doubt(
     chosen: Record, rejected: Record, unused: Cells, system: str | None
 ) -> PromptDoubt | None:
-    """Returns None if the pair has a prompt. The spec's `system` message does not count as one."""
+    """Returns a reason to doubt that the pair has its prompt, or None if there is none.
+
+    `unused` holds the row's other columns. The spec's `system` message does not count as a prompt.
+    """
     if isinstance(chosen, Document):
         other = rejected.text if isinstance(rejected, Document) else ""
         prompt = chosen.text[: num_shared(chosen.text, other)].strip()
@@ -114,7 +119,7 @@ def _likely_prompt(unused: Cells, prompt: str) -> str | None:
     for name, value in unused.items():
         text = value.strip() if isinstance(value, str) else ""
         if name == "source" and _is_short(text):
-            continue  # It names an origin. A longer one may be a text to translate.
+            continue  # A short value names an origin. A longer one may be a text to translate.
         is_prose = " " in text or not text.isascii()
         if holds_messages(value) or (is_prose and text not in prompt):
             lengths[name] = len(str(value))

@@ -1,6 +1,7 @@
-"""Turns preference pairs into examples: the chosen sequence, joined with the rejected one.
+"""Turns preference pairs into examples. Each joins the chosen and the rejected sequence.
 
-As in TRL's `DPOTrainer`, all that follows the shared prompt is a target, and ends are cut off.
+As in TRL's `DPOTrainer`, every token after the shared prompt is a target, and a sequence that is
+too long loses its end.
 """
 
 from collections import Counter
@@ -43,7 +44,8 @@ class PairEncoder:
         self._tokenizer = tokenizer
         self._report = report
         self._of_pair = DataReport()
-        """The warnings about the current pair. Each is reported once, and only if it is kept."""
+        """The warnings about the current pair. Each is reported once, and only if the pair is
+        kept."""
         self._template = ChatTemplate(tokenizer, self._of_pair) if tokenizer.chat_template else None
         ends = self._template.end_ids() if self._template else []
         self._turn_ends = tokenizer.convert_ids_to_tokens(ends)
@@ -57,7 +59,7 @@ class PairEncoder:
         return (each for each in records if isinstance(each, Conversation) or each.is_first)
 
     def num_characters(self, piece: Record) -> int:
-        """Counts both sides, each with its prompt."""
+        """Returns the number of characters in both sides, each with its prompt."""
         sides = (piece, piece.rejected)
         return sum(num_characters(side) for side in sides if isinstance(side, Record))
 
@@ -84,13 +86,17 @@ class PairEncoder:
             self._without_prompt[cause] += 1
 
     def _require_prompts(self) -> None:
-        """If most pairs have no prompt, the answers of the others only happen to begin alike."""
+        """Raises UserError if most pairs have no prompt.
+
+        The answers of the other pairs then only happen to begin alike, and have no prompt either.
+        """
         count = self._without_prompt.total()
         if 2 * count > self._num_records:
             [(cause, _)] = self._without_prompt.most_common(1)
             raise UserError(f"in {count:,} of the {self._num_records:,} rows read, {cause}")
 
     def _example(self, record: Record) -> Example:
+        """Returns a pair's example, cut to the sequence length, or raises UnusableChatError."""
         prompt, chosen, rejected = self._tokens(record)
         length = self._data.sequence_length
         longest = max(len(chosen), len(rejected))
@@ -146,8 +152,10 @@ class PairEncoder:
         return self._plain(chosen.text, chosen.text, rejected.text)
 
     def _plain_question(self, chat: Conversation, first: int) -> str | None:
-        """Returns the prompt if it is one question that gets no template, because it has been
-        through one already or the model has none."""
+        """Returns the prompt if it is a single question that needs no chat template, or else None.
+
+        A question needs none if it has already been rendered, or if the model has no template.
+        """
         *before, last = chat.messages[:first]
         question = str(last["content"])
         if self._template is None:
@@ -160,6 +168,7 @@ class PairEncoder:
         return question
 
     def _chats(self, chosen: Conversation, rejected: Conversation, first: int) -> list[list[int]]:
+        """Renders and tokenizes the prompt and both sides. The answers begin at message `first`."""
         if self._template is None:
             raise UnusableChatError("a conversation needs a template (see data.chat_template)")
         if chosen.context_parts or rejected.context_parts:
@@ -176,12 +185,14 @@ class PairEncoder:
         return [self._encode(text) for text in (chat.text[:start], chat.text, other.text)]
 
     def _plain(self, prompt: str, *sides: str) -> list[list[int]]:
-        """Adds the tokens that begin and end a text, unless it has them."""
+        """Tokenizes the prompt and the sides as plain text, and adds missing start and end
+        tokens."""
         end, begin = self._tokenizer.eos_token or "", self._tokenizer.bos_token
         texts = [prompt, *(each if each.rstrip().endswith(end) else each + end for each in sides)]
         is_bare = not (begin and prompt.startswith(begin))
         return [self._encode(text, is_bare=is_bare) for text in texts]
 
     def _encode(self, text: str, *, is_bare: bool = False) -> list[int]:
+        """Tokenizes as much of a text as a sequence can use. `is_bare` adds the special tokens."""
         start = text[: self._characters_max]
         return list(self._tokenizer.encode(start, add_special_tokens=is_bare, verbose=False))

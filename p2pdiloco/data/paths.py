@@ -12,7 +12,7 @@ from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA, by_products
 
 FOLDER_DEPTH_MAX = 100
-"""Levels of a path, well below what would exhaust the stack."""
+"""The most levels in a folder's path. This is well below what would exhaust the stack."""
 
 _MOSTLY_LEFT_OUT = (
     "what is left out as logs, test data or workbooks is larger than all that is read; name it "
@@ -21,7 +21,8 @@ _MOSTLY_LEFT_OUT = (
 
 
 def locate(name: str, base: Path) -> Path | None:
-    """Returns what `name` names, relative to `base` or else to the working directory, or None."""
+    """Returns the existing path `name`, relative to `base` or else the working directory, or
+    None."""
     paths = (root / os.path.expanduser(name) for root in (base, Path()))
     return next((path for path in paths if name and os.path.exists(path)), None)
 
@@ -34,10 +35,10 @@ def find_files(
     *,
     sifts: bool = False,
 ) -> list[Path]:
-    """Returns each file once, in the order of the patterns and then of the names.
+    """Returns each matching file once, in the order of the patterns and then of the names.
 
-    Of a folder written by `DatasetDict.save_to_disk`, only `split` is taken. If it `sifts`,
-    the models, logs and test splits that a folder or pattern reaches are left out.
+    From a folder that `DatasetDict.save_to_disk` wrote, only `split` is taken. With `sifts`, the
+    models, logs and test splits that a folder or pattern includes are left out.
     """
     files: dict[tuple[int, int], Path] = {}
     for pattern in patterns:
@@ -55,11 +56,15 @@ def shown(path: PurePath | str) -> str:
 
 
 def skipped_lines(report: DataReport) -> str:
-    """Returns what was skipped, as the end of a message that says nothing is left."""
+    """Returns lines that list what was skipped, to append to an error that says no data is left."""
     return "".join(f"\n  {line}" for line in DataReport(skipped=report.skipped).lines())
 
 
 def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: bool) -> list[Path]:
+    """Returns the data files of one path, folder or glob pattern.
+
+    Raises UserError if it has none.
+    """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
         if cause := _unusable(path):
@@ -98,6 +103,7 @@ class Search:
         self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
 
     def glob(self, pattern: str, base: Path) -> list[Path]:
+        """Returns the files that match, relative to `base` or else to the working directory."""
         for root in (base, Path()) if _is_glob(pattern) else ():
             whole = root / os.path.expanduser(pattern)
             start = next(parent for parent in whole.parents if os.path.isdir(parent))
@@ -106,7 +112,8 @@ class Search:
         return []
 
     def below(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
-        """Yields the files below `path` that match `parts`, or all of them if there are none."""
+        """Yields the files below `path` that match the glob's `parts`, or all files without
+        `parts`."""
         parts = () if parts == ("**",) else parts
         if os.path.isdir(path):
             yield from self._in_folder(path, parts)
@@ -133,7 +140,7 @@ class Search:
                 yield from self.below(folder / name, parts if part == "**" else parts[1:])
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
-        """Lists a folder, or notes why it is skipped."""
+        """Returns the sorted names in a folder, or reports why it is skipped and returns none."""
         if (visit := (_identity(folder), parts)) in self._visited:
             cause = "the same folder a second time"
         elif _is_peer(folder):
@@ -151,6 +158,7 @@ class Search:
 
 
 def _unusable(path: Path) -> str | None:
+    """Returns the reason why a file must not be read as data, or None."""
     if not os.path.exists(path):
         return "a link to nothing" if os.path.islink(path) else "a file that cannot be reached"
     if not path.is_file():
@@ -164,6 +172,7 @@ def _linked_into_peer(path: Path) -> str | None:
 
 
 def _is_peer(folder: Path) -> bool:
+    """Returns whether a folder is the directory of a p2pdiloco peer."""
     return any(os.path.exists(folder / name) for name in exclusions.PEER_FILES)
 
 

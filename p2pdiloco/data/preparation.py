@@ -1,8 +1,8 @@
 """Turns a spec's data into examples, and resumes after an interruption.
 
 The data is always tokenized in the same segments, so the examples do not depend on whether or where
-that happened. A later attempt loads the saved segments and skips the files that they cover. Of the
-file in which they end, it reads the start again without tokenizing it.
+the work was interrupted. A later attempt loads the saved segments and skips the files that they
+cover. It rereads the start of the file in which they end, without tokenizing that part.
 """
 
 import hashlib
@@ -28,16 +28,19 @@ from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
 SEGMENT_CHARACTERS = 1 << 23
-"""An interruption loses at most this much work, and its examples are held in memory."""
+"""The characters in a segment. An interruption loses at most one segment of work, and a segment's
+examples are held in memory."""
 
 PIECE_CHARACTERS_MIN = 100
-"""A shorter row counts as this long, since its example takes as much memory."""
+"""The least size with which a piece counts towards a segment, since the example of a shorter piece
+takes as much memory."""
 
 
 class Preparation:
-    """Lists the data at once, and raises UserError if there is too much of it.
+    """One attempt to turn a spec's data into examples.
 
-    Segments are saved in `folder`, if given, which the caller removes when it has the shards.
+    The constructor lists the files, and raises UserError if they are too large for a run. If
+    `folder` is given, segments are saved there. The caller removes it once the shards are written.
     """
 
     def __init__(
@@ -62,8 +65,10 @@ class Preparation:
         self._position = Position()
 
     def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
-        """Returns the task and the examples, as `to_examples` does. `write_shards` applies
-        `data.max_tokens`; here it only shortens the total of `progress`."""
+        """Returns the task and the examples, as `to_examples` does.
+
+        `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
+        """
         meter = _Meter(progress, self._data.max_tokens)
         task, encoder, records = choose_encoder(
             self._records(meter), self._data, self._task, self._tokenizer, self._report
@@ -71,6 +76,7 @@ class Preparation:
         return task, nonempty(meter.counted(self._resumed(encoder, records, meter)), self._report)
 
     def _records(self, meter: "_Meter", start: int = 0) -> Iterator[tuple[int, Record]]:
+        """Yields the records from source `start` on, without copies of validation records."""
         report = self._report
         for index, record in self._reader.records(self._sources, report, meter.on_bytes, start):
             if not (self.validation and self.validation.leaves_out(record, report)):
@@ -79,6 +85,7 @@ class Preparation:
     def _resumed(
         self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_Meter"
     ) -> Iterator[Example]:
+        """Yields the examples of the saved segments, and then tokenizes the rest of the data."""
         notes = None
         for position, notes, examples in self._log.read() if self._log else ():
             self._position = position
@@ -87,7 +94,7 @@ class Preparation:
         pieces = self._pieces(encoder, records)
         if notes:
             start = self._position
-            self._report.restore(DataReport())  # `notes` cover what is read again
+            self._report.restore(DataReport())  # The saved report covers what is reread.
             pieces = self._pieces(encoder, self._records(meter, start.source))
             deque(islice(pieces, start.num_pieces), maxlen=0)
             self._report.restore(notes)
@@ -96,13 +103,17 @@ class Preparation:
     def _pieces(
         self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]]
     ) -> Iterator[Any]:
+        """Yields the encoder's pieces, and keeps `_position` just after the latest piece."""
         for source, group in groupby(records, itemgetter(0)):
             for number, piece in enumerate(encoder.pieces(map(itemgetter(1), group)), 1):
                 self._position = Position(source, number)
                 yield piece
 
     def _tokenized(self, encoder: Encoder[Any], pieces: Iterator[Any]) -> Iterator[Example]:
-        """Saves each full segment, so small data writes nothing."""
+        """Tokenizes segment by segment.
+
+        Only full segments are saved, so small data writes no file.
+        """
         num_characters = 0
 
         def segment(first: object) -> Iterator[Any]:
@@ -122,7 +133,10 @@ class Preparation:
                 self._log.append(self._position, self._report, examples)
 
     def _key(self) -> str:
-        """Returns a digest of all that the examples depend on, which `max_tokens` is not."""
+        """Returns a digest of everything that the examples depend on.
+
+        That excludes `max_tokens`.
+        """
         tokenizer = self._tokenizer
         rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else tokenizer.get_vocab()
         inputs = [
@@ -136,7 +150,10 @@ class Preparation:
 
 
 class _Meter:
-    """Reports the bytes read, of those that `max_tokens` will take at the rate so far."""
+    """Reports progress in bytes read.
+
+    With `max_tokens`, the total is the number of bytes that those tokens need at the rate so far.
+    """
 
     def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
         self._progress, self._max_tokens = progress, max_tokens

@@ -10,12 +10,16 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, shard_name, shards_in
 
 EXAMPLES_SAMPLED = 1000
-"""Each shard is a shuffled sample of the data, and so many examples give the factor within 5 %."""
+"""The number of examples from which the factor is computed. Each shard is a shuffled sample of the
+data, so this gives the factor within 5 %."""
 
 
 def processed_per_target(spec: RunSpec, files: RunFiles) -> float | None:
-    """Returns the data's tokens for each target token, without padding. Returns None if this peer
-    cannot know that: in an RL run, or without a readable shard of the chats. This reads a file."""
+    """Returns the number of tokens in the data for each target token, not counting padding.
+
+    Returns None if this peer cannot know that: in an RL run, or without a readable shard of the
+    chats. This function reads a file.
+    """
     if spec.traits.rolls_out:
         return None
     if not spec.traits.marks_answers:

@@ -24,15 +24,19 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 ROW_BYTES_MAX = 1 << 19
-"""A row is read and sent to the task's code for each trajectory."""
+"""The largest row, as JSON. A row is read and sent to the task's code for each trajectory."""
 COLUMNS_MAX = 256
-"""Each row gets all columns of the file, and each is a keyword of the reward functions."""
+"""The most columns in a file. Every row gets all of them, and each becomes a keyword argument of
+the reward functions."""
 
 
 def read_prompts(
     name: str, data: DataSpec, base: Path, report: DataReport, *, needs_prompt: bool = True
 ) -> Iterator[PromptRow]:
-    """Yields the rows lazily. Bad ones are noted in `report`; UserError if most or all are."""
+    """Yields the rows lazily, and notes the unusable ones in `report`.
+
+    Raises UserError if most rows are unusable, or if there is none.
+    """
     if data.encoding is not None:
         check_encoding(data.encoding)
     rows = _PromptReader(data, report, needs_prompt).files([name], base)
@@ -43,6 +47,8 @@ def read_prompts(
 
 
 class _PromptShapes(Shapes):
+    """Accepts rows with a column `prompt`, and reads all their other columns too."""
+
     def __init__(self) -> None:
         super().__init__(DataSpec(text_column="prompt"))
 
@@ -54,6 +60,8 @@ class _PromptShapes(Shapes):
 
 
 class _PromptReader(FileReader[PromptRow]):
+    """Reads the rows of a table, or the lines of a text file, as prompts."""
+
     def __init__(self, data: DataSpec, report: DataReport, needs_prompt: bool) -> None:
         super().__init__(data, _PromptShapes(), report, None)
         self._needs_prompt = needs_prompt
@@ -89,7 +97,8 @@ class _PromptReader(FileReader[PromptRow]):
         cells = value if isinstance(value, dict) else {"prompt": value}
         row = {"prompt" if column_name(n) == "prompt" else n: cell for n, cell in cells.items()}
         row = {name: cell for name, cell in row.items() if not UNNAMED.fullmatch(name)}
-        # Rewards may take any value, but a gap that stands for an error would mislead them.
+        # Reward functions may take any value, but an empty cell that stands in for an error would
+        # mislead them.
         checked = [name for name, cell in row.items() if name == "prompt" or cell == ""]
         for warning in value_warnings(row, checked, ["prompt"]):
             self._report.warn(warning, origin)

@@ -32,12 +32,13 @@ from p2pdiloco.files.by_products import MAY_BE_DATA, is_for_evaluation
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16
-"""A tokenizer needs over a hundred bytes per character of the piece that it works on."""
+"""The longest piece of a document. A tokenizer needs over a hundred bytes of memory for each
+character of the piece that it works on."""
 
 _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
-"""The places where a piece may end, best first: tokenizers join runs of blanks, and a blank to its
-word."""
+"""The places where a piece may end, best first. They avoid splitting a token: tokenizers join runs
+of white space, and join a space to the following word."""
 
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
@@ -49,8 +50,8 @@ def read_records(
 ) -> Iterator[Record]:
     """Yields the records lazily, in file order. Relative paths begin at `base`.
 
-    What is left out is noted in `report`. A UserError names file, row and cause; it is also raised
-    if there is no record at all.
+    Whatever is left out is noted in `report`. Raises UserError, with the file, row and cause, if
+    the data cannot be read. It is also raised if there is no record at all.
     """
     for _, record in read_sources(list_sources(data, base, report), data, report, progress):
         yield record
@@ -63,7 +64,7 @@ def read_sources(
     progress: Progress | None = None,
     start: int = 0,
 ) -> Iterator[tuple[int, Record]]:
-    """Like `read_records` for `sources[start:]`, with the index of each record's source."""
+    """Yields the records of `sources[start:]`, each paired with the index of its source."""
     yield from RecordReader(data, Shapes(data), report, progress).numbered(sources, start)
 
 
@@ -81,7 +82,11 @@ def document_pieces(chunks: Iterable[str], origin: str) -> Iterator[Document]:
 
 
 class FileReader(ABC, Generic[R]):
-    """Takes each file through unpacking, decoding and parsing, and counts the bytes read."""
+    """Takes each file through unpacking, decoding and parsing, and counts the bytes read.
+
+    Subclasses turn the parsed rows or the text into results. In the methods, `place` names the file
+    for messages, and `how` describes its format and encoding for the report.
+    """
 
     def __init__(
         self, data: DataSpec, shapes: Shapes, report: DataReport, progress: Progress | None
@@ -111,6 +116,10 @@ class FileReader(ABC, Generic[R]):
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[R]: ...
 
     def _file(self, file: IO[bytes], place: str, size: int, is_named: bool) -> Iterator[R]:
+        """Reads one open file.
+
+        Unless the spec names it (`is_named`), a non-data file is skipped.
+        """
         end, unpacked = self._bytes_done + size, UnpackedSize(place, size)
 
         def advance(num_bytes: int) -> None:
@@ -152,6 +161,10 @@ class FileReader(ABC, Generic[R]):
     def _content(
         self, stream: io.BufferedReader, place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[R]:
+        """Reads a stream according to its binary format, and recurses into packed content.
+
+        `layers` lists the compressions and archives that have been opened so far.
+        """
         if len(layers) > unpacking.LAYERS_MAX:
             raise UserError(f"{place}: packed more than {unpacking.LAYERS_MAX} times; unpack it")
         kind = unpacking.binary_format(stream.peek()[:512], place)
@@ -178,7 +191,7 @@ class FileReader(ABC, Generic[R]):
     ) -> Iterator[R]:
         packed_bytes, split = self._file_bytes, self._data.split
         for name, num_bytes, content in unpacking.members(file, layers[-1], place, size, split):
-            self._report.files.total -= packed_bytes  # its files count in its place
+            self._report.files.total -= packed_bytes  # The archive's files are counted instead.
             member, packed_bytes = f"{place}/{shown(name)}", 0
             if isinstance(content, str):
                 self._report.skip(content, member)
@@ -192,6 +205,7 @@ class FileReader(ABC, Generic[R]):
                 yield from self._found(self._content(unpacked, member, size, layers), member)
 
     def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[R]:
+        """Decodes and parses a text file, and recognizes chat exports that need converting."""
         decoder = TextDecoder(place, self._data.encoding, self._report)
         rest = decoder.chunks(stream)
         head, following = next(rest, ""), next(rest, "")
@@ -210,6 +224,8 @@ class FileReader(ABC, Generic[R]):
         return chain(first, records)
 
     def _parsed(self, head: str, chunks: Iterable[str], place: str, how: str) -> Iterator[R]:
+        """Parses decoded text as CSV, JSON or plain text, judging by `head` and the file's
+        ending."""
         report, shapes, ending = self._report, self._shapes, _ending(place)
         kind = json_format(head, "")
         if not kind and (layout := csv_layout(head, ending, shapes, place)):
@@ -226,6 +242,7 @@ class FileReader(ABC, Generic[R]):
         return self._from_rows(rows, place, f"{kind} {how}")
 
     def _check_plain_text(self, head: str, place: str) -> None:
+        """Refuses a text that is private or misnamed, and warns if it seems to have a structure."""
         if cause := exclusions.private_text(head):
             raise NotDataError(place, cause)
         if _ending(place) in _BINARY_ENDINGS:
@@ -242,8 +259,10 @@ class RecordReader(FileReader[Record]):
     """Reads sources as documents and conversations."""
 
     def numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
-        """Yields the records of `sources[start:]`, each after the index of its source. Raises
-        UserError if there is none."""
+        """Yields the records of `sources[start:]`, each paired with the index of its source.
+
+        Raises UserError if there is no record.
+        """
         data = self._data
         if data.encoding is not None:
             check_encoding(data.encoding)
@@ -284,8 +303,11 @@ class RecordReader(FileReader[Record]):
 
 
 def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
-    """Returns the files that their names or folders set apart from the others as test data.
-    `FileReader` warns of those that it finds under such a name."""
+    """Returns the files whose names or folders set them apart from the others as test data.
+
+    A file that was found in a folder and has such a name itself is left out, because `FileReader`
+    already warns of it.
+    """
     paths = {source: os.path.abspath(source.name) for source in sources}
     shared = os.path.commonpath(list(paths.values())) if paths else ""
     return {
@@ -297,7 +319,8 @@ def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
 
 
 def _by_position(row: Row) -> Row:
-    """Names the values of a row of JSON that is a list, such as ["text", "label"]."""
+    """Turns a JSON row that is a list, such as ["text", "label"], into columns named by
+    position."""
     origin, value = row
     if not isinstance(value, list) or holds_messages(value):
         return row
@@ -305,6 +328,7 @@ def _by_position(row: Row) -> Row:
 
 
 def _bounded(records: Iterable[Record]) -> Iterator[Record]:
+    """Yields the records, with long documents cut into pieces. Pairs stay whole."""
     for record in records:
         if isinstance(record, Document) and not record.rejected:
             yield from document_pieces([record.text], record.origin)
@@ -313,6 +337,7 @@ def _bounded(records: Iterable[Record]) -> Iterator[Record]:
 
 
 def _ending(place: str) -> str:
+    """Returns a file's ending, ignoring endings of compression such as ".gz"."""
     endings = reversed(PurePath(place.lower()).suffixes)
     return next((ending for ending in endings if ending not in PACKED_ENDINGS), "")
 

@@ -1,4 +1,8 @@
-"""The data pipeline's shared types: records, examples, and a report."""
+"""The types that pass between the stages of the data pipeline.
+
+Readers turn files into *records*, and encoders turn records into *examples*. Every stage notes what
+it read, skipped or changed in a `DataReport`.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
@@ -20,28 +24,28 @@ Piece = tuple[str, bool]
 """A part of an answer's text or reasoning, and whether it is learnt."""
 
 Span = tuple[int, int]
-"""Start and end in a text."""
+"""The start and end positions of a part of a text."""
 
 PromptRow = dict[str, JsonValue]
-"""A task of an RL run: its `prompt`, and the columns that its rewards need."""
+"""One problem of an RL run: its `prompt`, and the columns that the reward functions need."""
 
 Progress = Callable[[int, int | None], None]
-"""Called with the bytes done, and the bytes in all where that is known."""
+"""A callback that gets the bytes done so far, and the total bytes if they are known."""
 
 Role = Literal["input", "answer", "chosen", "rejected", "chat", "text", "mark", "left out"]
-"""What becomes of a column. A mark says whether its row is learnt."""
+"""How a column is used. A "mark" says whether its row is learnt."""
 
 ROLES_MAX = 200
-"""The columns that a report names. The keys of JSON rows could be countless."""
+"""The most columns that a report names. JSON rows could have any number of distinct keys."""
 
 ROLE_NAMES_SHOWN = 12
-"""The columns of one role in a line of text. `check --json` lists all."""
+"""The most columns of one role that a line of text shows. `check --json` lists all."""
 
 NOTES_MAX = 50
-"""Kinds of remarks that a report tells apart."""
+"""The most kinds of notes that a report keeps apart. Further kinds are counted as "other"."""
 
 PLACES_MAX = 5
-"""Places that a report names for each of them."""
+"""The most places that a report names for each kind of note."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +58,7 @@ class Document:
     is_first: bool = True
     is_last: bool = True
     rejected: "Record | str | None" = None
-    """As in `Conversation`."""
+    """The other side of a preference pair. See `Conversation.rejected`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +73,7 @@ class Conversation:
     context_parts: dict[int, tuple[Piece, ...]] = field(default_factory=dict)
     """For each assistant message that is learnt only in part: all its pieces, reasoning first."""
     rejected: "Record | str | None" = None
-    """Of a preference pair: the side that was not chosen, or why that cannot be read."""
+    """In a preference pair, the side that was not chosen, or the reason why it cannot be read."""
 
 
 Record = Document | Conversation
@@ -80,10 +84,10 @@ class Example:
     """One sequence as the model sees it, or several that are `joined` to be learnt together."""
 
     tokens: npt.NDArray[np.int64]
-    """[n]"""
+    """The token ids, of shape [n]."""
     is_target: npt.NDArray[np.bool_]
-    """[n], unshifted: whether the token is predicted from those before it. The first never is,
-    whatever this says."""
+    """Whether each token is predicted from those before it, of shape [n] and not shifted. The first
+    token is never a target, whatever its entry says."""
 
     @property
     def num_targets(self) -> int:
@@ -91,7 +95,10 @@ class Example:
 
     @staticmethod
     def joined(sequences: Sequence["Example"]) -> "Example":
-        """Pads them to one length, so that shards and streams need not know where each ends."""
+        """Joins sequences into one example.
+
+        They are padded to the same length, so shards and streams need not know where each ends.
+        """
         shape = len(sequences), max(len(each.tokens) for each in sequences)
         tokens, is_target = np.zeros(shape, np.int64), np.zeros(shape, np.bool_)
         for index, each in enumerate(sequences):
@@ -100,7 +107,7 @@ class Example:
         return Example(tokens.ravel(), is_target.ravel())
 
     def sequences(self, count: int) -> list["Example"]:
-        """Returns the `count` sequences that were joined, each through its last target."""
+        """Splits a joined example into its `count` sequences. Each ends at its last target."""
         if count == 1:
             return [self]
         rows, masks = np.array_split(self.tokens, count), np.array_split(self.is_target, count)
@@ -124,7 +131,7 @@ class ImageRecord:
     label: str
     origin: str
     is_held_out: bool = False
-    """Whether the data itself sets it aside, in a folder or split such as `val`."""
+    """Whether the dataset itself holds the image out, in a folder or split such as `val`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +143,7 @@ class ImageSource:
 
 
 Pixels = npt.NDArray[np.uint8]
-"""[height, width, 3]"""
+"""An RGB image of shape [height, width, 3]."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +156,7 @@ class ImageExample:
 
 @dataclass(slots=True)
 class Note:
-    """A count of occurrences, with the first places."""
+    """How often something occurred, and the first few places where it did."""
 
     count: int = 0
     places: list[str] = field(default_factory=list)
@@ -157,13 +164,14 @@ class Note:
 
 @dataclass(slots=True)
 class Tally:
-    """An amount, and the parts of it that are not learnt, by name or cause."""
+    """A total amount of data, and the parts of it that are not learnt, by name or cause."""
 
     total: int = 0
     lost: dict[str, int] = field(default_factory=dict)
 
     @property
     def share(self) -> float:
+        """The fraction of the total that is not learnt."""
         return sum(self.lost.values()) / max(1, self.total)
 
     def lose(self, what: str, amount: int) -> None:
@@ -177,7 +185,8 @@ class Answers:
 
     counts: dict[str, int] = field(default_factory=dict)
     num_others: int = 0
-    """The answers that are too long or too many to be told apart."""
+    """The number of answers that are not in `counts`, because they are empty or too long, or
+    because `counts` is full."""
 
 
 @dataclass(slots=True)
@@ -193,19 +202,21 @@ class DataReport:
     roles: dict[str, Role] = field(default_factory=dict)
     """Every column that a row had, with its use."""
     num_characters: int = 0
-    """The text in the records of a chat task."""
+    """The number of characters in the records of a chat task."""
     num_characters_lost: int = 0
-    """The part of it that is skipped or cut off."""
+    """How many of those characters are skipped or cut off."""
     lengths: dict[int, int] = field(default_factory=dict)
-    """The text in records that are too long, by the power of two that their tokens would fit."""
+    """The characters in overlong records, by the power of two that would fit their tokens."""
     columns: Tally = field(default_factory=Tally)
-    """The characters in rows."""
+    """The characters in all rows, and those lost in each unused column."""
     files: Tally = field(default_factory=Tally)
-    """The bytes in files, and in the files of archives."""
+    """The bytes in all files, including those inside archives, and the bytes lost for each
+    cause."""
     answers: Answers = field(default_factory=Answers)
     """The answers of the conversations that are learnt."""
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
+        """Counts a record that is longer than the sequence length."""
         length = 1 << (num_tokens - 1).bit_length()
         self.lengths[length] = self.lengths.get(length, 0) + num_characters
 
@@ -213,7 +224,7 @@ class DataReport:
         _add(self.read, how, place)
 
     def note_roles(self, roles: Mapping[str, Role]) -> None:
-        """A column counts as left out only if no row has used it."""
+        """Records how columns are used. A column counts as left out only if no row has used it."""
         for name, role in roles.items():
             key = abridged(name, NAME_CHARACTERS_MAX)
             known = self.roles.get(key)

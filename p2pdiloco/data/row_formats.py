@@ -36,7 +36,7 @@ class RowFormat:
 
     @property
     def header(self) -> tuple[int, int]:
-        """The two numbers by which a shard names this format."""
+        """The two numbers that identify this format in a shard's header."""
         return self.width, int(self.has_mask)
 
     @property
@@ -44,10 +44,12 @@ class RowFormat:
         return 8 * self.width + self.has_mask
 
     def tokens_in_bytes(self, num_bytes: int) -> int:
-        """Returns the tokens for which so many bytes have room."""
+        """Returns the number of tokens that fit into `num_bytes`, with their mask if there is
+        one."""
         return 8 * num_bytes // self.bits_per_token
 
     def is_row_size(self, num_bytes: int) -> bool:
+        """Returns whether a row of two or more tokens can have exactly this size."""
         return self.tokens_in_bytes(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
 
     def num_tokens(self, row: bytes) -> int:
@@ -86,7 +88,7 @@ class PictureRowFormat(RowFormat):
     __slots__ = ()
 
     KIND = 2
-    """The second number in the header of such a shard."""
+    """The second number in the header of a shard with pictures."""
 
     def __init__(self, width: int) -> None:
         super().__init__(width, has_mask=True)
@@ -99,8 +101,10 @@ class PictureRowFormat(RowFormat):
         return self.tokens_in_bytes(_PICTURE_HEADER.unpack_from(row)[0])
 
     def tokens_of(self, row: bytes) -> bytes:
-        """A digest of the pictures comes first. The same question and answer about another picture
-        has the same tokens, but is no copy."""
+        """Returns a digest of the pictures, followed by the tokens.
+
+        The same question and answer about another picture has the same tokens, but is not a copy.
+        """
         token_row, pictures = self.split(row)
         digest = hashlib.sha256(b"".join(hashlib.sha256(each).digest() for each in pictures))
         return digest.digest() + token_row[: self.width * self.num_tokens(row)]
@@ -118,8 +122,10 @@ class PictureRowFormat(RowFormat):
         return PictureExample(example.tokens, example.is_target, pictures)
 
     def split(self, row: bytes) -> tuple[bytes, tuple[bytes, ...]]:
-        """Returns the row of tokens and the pictures. Raises ValueError or struct.error unless the
-        sizes in the row's header add up."""
+        """Splits a row into its row of tokens and its pictures.
+
+        Raises ValueError or struct.error unless the sizes in the row's header add up.
+        """
         token_bytes, num_pictures = _PICTURE_HEADER.unpack_from(row)
         if num_pictures > PICTURES_PER_ROW_MAX or not self.is_row_size(token_bytes):
             raise ValueError("invalid row header")

@@ -1,4 +1,8 @@
-"""Turns a row into a document or a conversation, by its columns."""
+"""Turns a parsed row of any file format into a document or a conversation.
+
+A *shape* is a tuple of column names that make a record, such as ("question", "answer"). `Shapes`
+finds the shape of a row, and `RowConverter` builds the record.
+"""
 
 import json
 import re
@@ -65,7 +69,10 @@ PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 
 
 class Shapes:
-    """The sets of columns that make a row, in order of preference. The spec's replace the usual."""
+    """The shapes that a row may have, in order of preference.
+
+    If the spec names columns, their shapes (`named`) replace the usual ones.
+    """
 
     takes_any = False
     """Whether tables of unknown columns are parsed too."""
@@ -106,27 +113,33 @@ class Shapes:
         self.columns = usual.union(
             *self._shapes, ["text", "choices", "options", "history", "label", "chat_messages"]
         )
-        """The columns of one row, which therefore never hold a list of rows."""
+        """The known column names. A JSON key with such a name belongs to a single row, so its value
+        is never taken for a list of rows."""
         self._matching = lru_cache(8)(self._shapes_among)
 
     def reads(self, name: str) -> bool:
+        """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
         return self.takes_any or name in self.columns or could_matter(name)
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
+        """Returns the shapes whose columns are all among `names`, in order of preference."""
         return self._matching(tuple(names))
 
     def of_row(self, cells: Cells) -> tuple[str, ...]:
-        """Returns the first shape whose columns are filled, or else the first."""
+        """Returns the first matching shape whose columns are all filled, or else the first match.
+
+        Raises RowError if no shape matches.
+        """
         if not (shapes := [s for s in self.matching(cells) if self.named or _fits(s, cells)]):
             raise RowError(self.mismatch(cells))
-        # A gap in a conversation must not turn its row into a document.
+        # An empty cell in a conversation must not turn its row into a document.
         chats = (s for s in shapes if self.named or not self.is_document(s, cells))
         filled = (s for s in chats if not any(is_blank(cells[n]) for n in s))
         return next(filled, shapes[0])
 
     def is_document(self, shape: tuple[str, ...], cells: Cells) -> bool:
-        """Whether a row of this shape is plain text, and not a conversation."""
+        """Returns whether a row of this shape is plain text rather than a conversation."""
         may_be_text = len(shape) == 1 and shape[0] in (self.text, *self.chosen)
         return may_be_text and not holds_messages(cells[shape[0]])
 
@@ -153,7 +166,8 @@ class Shapes:
 
 
 class RowConverter:
-    """Converts the rows of one file, reports the bad ones, and refuses the file if most are."""
+    """Converts the rows of one file, reports the bad rows, and refuses a file of mostly bad
+    rows."""
 
     def __init__(self, shapes: Shapes, report: DataReport, place: str, how: str) -> None:
         self._shapes, self._report, self._place, self._how = shapes, report, place, how
@@ -162,6 +176,10 @@ class RowConverter:
         self._has_message_answers = False
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
+        """Yields the record of each usable row.
+
+        Raises NotDataError if no row has a known shape, and UserError if most rows are bad.
+        """
         num_good, num_bad, first = 0, 0, ""
         pending: list[tuple[str, str]] = []  # A file that is skipped whole is reported only once.
         for origin, row in rows:
@@ -196,6 +214,7 @@ class RowConverter:
             )
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
+        """Converts one row and reports its warnings. Raises RowError if it cannot be learnt."""
         cells = self._cells(row)
         shape = self._shapes.of_row(cells)
         is_text = self._shapes.is_document(shape, cells)
@@ -235,7 +254,7 @@ class RowConverter:
     def _content(
         self, cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
     ) -> tuple[Record, list[str]]:
-        """Returns what the columns of `shape` say, and the warnings about their messages."""
+        """Returns the record that the columns of `shape` make, and warnings about its messages."""
         if self._shapes.is_document(shape, cells):
             return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
         content = {name: cells[name] for name in self._extras(cells, shape)}
@@ -247,15 +266,17 @@ class RowConverter:
         return read_conversation(content, shape, origin, self._shapes.system, is_pair=is_pair)
 
     def _exchange(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
-        """Returns the first and last of the named columns. The first takes in any other inputs,
-        each after its name."""
+        """Returns the prompt and the answer, under the first and the last name of `shape`.
+
+        Several input columns are joined into one prompt, with a line "name: value" for each.
+        """
         *inputs, answer = shape
         values = {name: cells[name] for name in shape}
         if self._shapes.is_labelled:
             values = {name: _nested_as_json(value) for name, value in values.items()}
             self._has_message_answers |= holds_messages(cells[answer])
             if cells[answer] in ([], {}) and not (is_pair or self._has_message_answers):
-                values[answer] = json.dumps(cells[answer])  # It says that no label applies.
+                values[answer] = json.dumps(cells[answer])  # An empty list means no label.
         prompt = values[inputs[0]]
         if inputs[1:]:
             filled = [name for name in inputs if values[name] not in ([], {})]
@@ -266,8 +287,11 @@ class RowConverter:
     def _pair(
         self, chosen: Record, cells: Cells, shape: tuple[str, ...], column: str, unused: Cells
     ) -> tuple[Record, list[str]]:
-        """Returns `chosen` with the rejected side from `column`, and the warnings. Only some tasks
-        need that side, so a fault of the pair takes its place and is not raised."""
+        """Returns `chosen` with the rejected side from `column` attached, and the warnings.
+
+        Only some tasks need the rejected side. If it is faulty, the cause is therefore stored in
+        its place, and no error is raised.
+        """
         if is_blank(cells.get(column)):
             return replace(chosen, rejected=f"column {column} is missing or empty"), []
         try:
@@ -285,7 +309,7 @@ class RowConverter:
     def _rejected(
         self, chosen: Record, cells: Cells, shape: tuple[str, ...], column: str
     ) -> tuple[Record, list[str]]:
-        """Reads the other side. Beside a whole chat, it may be only the last answer."""
+        """Reads the rejected side. If `chosen` is a whole chat, it may be just a last answer."""
         is_whole_chat = len(shape) == 1
         if is_whole_chat and isinstance(chosen, Conversation):
             answered = with_other_answer(chosen, cells[column], column)
@@ -294,7 +318,10 @@ class RowConverter:
         return self._content(cells | {shape[-1]: cells[column]}, shape, chosen.origin, is_pair=True)
 
     def _unused_columns(self, cells: Cells, conversation: Conversation) -> Iterator[str]:
-        """Yields the warnings. Raises RowError if the messages need one of these columns."""
+        """Yields warnings about unused columns.
+
+        Raises RowError if the messages need one of them.
+        """
         if not cells:
             return
         contents = [str(message["content"]) for message in conversation.messages]
@@ -305,8 +332,11 @@ class RowConverter:
         yield from unused_in_chat(cells, "column {}", contents)
 
     def _marks(self, cells: Cells, *, is_classified: bool) -> dict[str, bool]:
-        """Returns a row's flags. Once a file has shown a label such as 2, its 0 and 1 are classes
-        too."""
+        """Returns a row's marks, each with whether it says to learn.
+
+        `label` is not a mark if the row `is_classified`. Once a file has shown a label such as 2,
+        its labels 0 and 1 also count as classes.
+        """
         label = as_stored(cells.get("label"))
         self._has_classes |= str(label).isdecimal() and truth(label) is None
         if is_classified or (self._has_classes and str(label).isdecimal()):
@@ -314,6 +344,10 @@ class RowConverter:
         return read_marks(cells)
 
     def _cells(self, row: JsonValue | RowError) -> Cells:
+        """Returns a row's cells by normalized column name.
+
+        A bare text or chat becomes one column.
+        """
         if isinstance(row, RowError):
             raise row
         check_value(row)
@@ -336,6 +370,7 @@ class RowConverter:
         return cells
 
     def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
+        """Returns the columns beyond `shape` that a conversation uses, such as `system`."""
         names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:
             is_plain = not (self._shapes.named or holds_messages(cells[shape[0]]))
@@ -350,7 +385,7 @@ class RowConverter:
         marks: Iterable[str],
         rejected: str | None,
     ) -> None:
-        """Tells the report what becomes of each column. Later rows may bring further ones."""
+        """Tells the report how each column is used. Later rows may have further columns."""
         roles: dict[str, Role] = dict.fromkeys(cells, "left out")
         roles.update(dict.fromkeys(used, "input"))
         roles.update(dict.fromkeys(marks, "mark"))
@@ -363,6 +398,7 @@ class RowConverter:
         self._report.note_roles(roles)
 
     def _describe(self, cells: Cells, used: tuple[str, ...], marks: Iterable[str]) -> None:
+        """Notes in the report which columns are read, once for each combination of them."""
         if (used := (*used, *marks)) in self._described or len(self._described) > NOTES_MAX:
             return
         self._described.add(used)
@@ -374,14 +410,18 @@ class RowConverter:
 
 
 def _nested_as_json(value: JsonValue) -> JsonValue:
-    """Writes a filled list or object, such as several labels, as JSON, unless it is messages."""
+    """Returns a non-empty list or object, such as several labels, as JSON, unless it is
+    messages."""
     is_nested = isinstance(value, list | dict) and not holds_messages(value)
     return json.dumps(value, ensure_ascii=False) if is_nested and value else value
 
 
 def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
-    """Whether a row has this shape. The names `contents` and `chosen` have other uses too, and a
-    pair may keep its chat a second time in a form of its own."""
+    """Returns whether a row's values fit a shape whose columns it has.
+
+    The names `contents` and `chosen` have other uses too, and a pair may store its chat a second
+    time in a format of its own.
+    """
     if "contents" in shape and not holds_messages(cells["contents"]):
         return False
     if shape[-1] not in CHOSEN:

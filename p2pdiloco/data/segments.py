@@ -1,7 +1,8 @@
-"""Saves examples while they are made, so that tokenizing can resume.
+"""Saves examples as they are made, so that tokenizing can resume after an interruption.
 
-A segment is one file: the examples of some million characters, where reading stood after them, and
-the report until there. Its name begins with a digest of all that the examples depend on.
+A segment is one file. It holds the examples of a few million characters, the position in the data
+after them, and the report up to there. Its name begins with a digest of everything that the
+examples depend on.
 """
 
 import os
@@ -22,7 +23,7 @@ from p2pdiloco.data.records import DataReport, Example
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A place in the data: after so many rows or chunks of the source with this index."""
+    """A place in the data: after `num_pieces` rows or chunks of the source with index `source`."""
 
     source: int = 0
     num_pieces: int = 0
@@ -39,7 +40,10 @@ class SegmentLog:
         self._num_segments = 0
 
     def read(self) -> Iterator[tuple[Position, DataReport, list[Example]]]:
-        """Yields the segments until one is missing or damaged. Those of another key are removed."""
+        """Yields the saved segments until one is missing or damaged.
+
+        If there is no first segment for this key, the folder is removed with any stale segments.
+        """
         if not self._path(0).exists():
             shutil.rmtree(self._folder, ignore_errors=True)
         with suppress(OSError, ValueError, KeyError, EOFError, BadZipFile):
@@ -49,7 +53,7 @@ class SegmentLog:
                 yield segment
 
     def append(self, position: Position, report: DataReport, examples: Sequence[Example]) -> None:
-        """Saves the next segment. If the disk refuses, the report says so."""
+        """Saves the next segment. If it cannot be written, `report` gets a warning."""
         path = self._path(self._num_segments)
         self._num_segments += 1
         tokens = np.concatenate([np.empty(0, np.int64), *(each.tokens for each in examples)])
@@ -66,7 +70,7 @@ class SegmentLog:
                     lengths=np.array([len(each.tokens) for each in examples], np.uint32),
                     continued=np.array([isinstance(each, Continued) for each in examples]),
                 )
-            os.replace(file.name, path)  # after a power cut, the archive's checksums decide
+            os.replace(file.name, path)  # The zip's checksums reveal damage from a power cut.
         except OSError as error:
             what = f"tokens cannot be saved ({error.strerror}), so an interruption loses them"
             report.warn(what, str(self._folder))

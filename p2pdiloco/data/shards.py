@@ -48,16 +48,18 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 SHARD_TOKENS = 1 << 21
-"""A node needs one shard for its first step, and this many arrive in seconds on a slow link."""
+"""The intended number of tokens in a shard. A node needs one shard for its first step, and this
+many arrive in seconds on a slow link."""
 
 PICTURE_SHARD_BYTES = 8_000_000
-"""The same for chats with pictures. This is about a hundred photos."""
+"""The intended size of a shard of chats with pictures. This is about a hundred photos."""
 
 SHARDS_MAX = 1024
-"""The signed spec lists every shard. More data makes the shards larger."""
+"""The most shards, since the signed spec lists each of them. More data makes the shards larger."""
 
 SHARD_EXAMPLES_MAX = (1 << 26) - 1
-"""A stream's cursor has room for this many; `write_shards` stays well below it."""
+"""The most examples in a shard for which a stream's cursor has room. `write_shards` stays well
+below this limit."""
 
 E = TypeVar("E")
 """The type that a shard's rows are read as."""
@@ -70,8 +72,11 @@ _WIDTHS = (1, 2, 4)
 
 @dataclass(frozen=True, slots=True)
 class ShardSummary:
-    """Counts of what was written. Examples, tokens and targets are those of the training shards.
-    If none is held out, the held-out shard has training examples."""
+    """Counts of what was written.
+
+    The counts of examples, tokens and targets cover the training shards. If `num_held_out` is 0,
+    the held-out shard holds training examples.
+    """
 
     num_shards: int
     num_examples: int
@@ -79,8 +84,8 @@ class ShardSummary:
     num_tokens: int
     num_targets: int
     example_tokens_max: int
-    """The longest example, held-out ones included. A full window of text has `sequence_length` + 1
-    tokens."""
+    """The tokens in the longest example, including held-out examples. A full window of text has
+    `sequence_length` + 1 tokens."""
     num_validation: int = 0
     """The examples in the owner's validation files, of which the held-out ones are a sample."""
     num_copies: int = 0
@@ -131,13 +136,15 @@ class ShardFile(Sequence[E]):
             os.fsync(file.fileno())
 
     def _accept(self, form: tuple[int, int], row_sizes: list[int]) -> None:
-        """Raises ValueError unless rows of this form can have these sizes."""
+        """Adopts the header's row format, or raises ValueError if it cannot have these row
+        sizes."""
         raise NotImplementedError
 
     def _decode(self, row: bytes) -> E:
         raise NotImplementedError
 
     def _read_index(self) -> None:
+        """Checks the header and the checksum, and reads the offsets of the rows."""
         magic, checksum = _PREAMBLE.unpack_from(self._data)
         if magic != self.MAGIC or checksum != zlib.crc32(memoryview(self._data)[_PREAMBLE.size :]):
             raise ValueError("wrong format or checksum")
@@ -182,8 +189,11 @@ def write_shards(
     max_tokens: int | None = None,
     validation: Iterable[Example] | None = None,
 ) -> ShardSummary:
-    """Writes shards that each sample all of the data, or its first rows that fit `max_tokens`.
-    `validation` is held out in place of a part of the data. Equal input gives equal bytes."""
+    """Writes the held-out shard and the training shards. Equal input gives equal bytes.
+
+    Each training shard is a sample of all the data, or of its first rows that fit `max_tokens`. If
+    `validation` is given, a sample of it is held out instead of a part of the data.
+    """
     id_max = max(tokenizer.get_vocab().values())
     width = next(each for each in _WIDTHS if id_max < 256**each)
     traits = TRAITS[task]
@@ -220,6 +230,7 @@ def write_shards(
 def _within_limit(
     rows: Iterable[bytes], form: RowFormat, max_tokens: int | None
 ) -> Iterator[bytes]:
+    """Yields the rows that fit `max_tokens`. Without that, raises UserError beyond `TOKENS_MAX`."""
     num_left = max_tokens or TOKENS_MAX
     for row in rows:
         num_left -= form.num_tokens(row)
@@ -234,6 +245,8 @@ def _within_limit(
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
+    """The held-out rows from the validation files, and how many rows those files have in all."""
+
     rows: list[bytes]
     num_rows_in_all: int
 
@@ -254,6 +267,7 @@ def _num_shards(spool: Spool, form: RowFormat) -> int:
 
 
 def _deal(spool: Spool, form: RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
+    """Writes the held-out shard, and divides the other rows among the training shards."""
     held_out = (
         given.rows
         if given

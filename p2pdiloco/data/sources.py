@@ -1,6 +1,6 @@
-"""Lists the files of a spec's data with their sizes, and refuses too much.
+"""Lists the files of a spec's data with their sizes, and refuses data that is too large.
 
-Nothing is read here, so a dataset of any size takes as long as the list of its files.
+No content is read here, so a dataset of any size takes only as long as listing its files.
 """
 
 from collections.abc import Sequence
@@ -18,10 +18,10 @@ from p2pdiloco.spec.data import TOKENS_MAX
 PACKED_ENDINGS = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd")
 
 BYTES_PER_TOKEN = 4
-"""Of English text, with the usual tokenizers."""
+"""The bytes per token of English text, with the usual tokenizers."""
 
 PACKED_RATIO = 2
-"""Text packs at least this well, also in Parquet."""
+"""The least factor by which text is compressed, also in Parquet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,10 @@ class Source:
     """A path, a URL with its revision, or a dataset's name."""
     num_bytes: int = 0
     stamp: int | str = 0
-    """Changes with the content, where the name does not."""
+    """A value that changes with the content, for sources whose name stays the same."""
     is_named: bool = True
-    """False if it was found in a folder, where a file that is no data is skipped."""
+    """False if the file was found by a folder or pattern. It is then skipped if it holds no
+    data."""
 
 
 def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
@@ -71,8 +72,10 @@ def file_sources(
 
 
 def require_within_limit(sources: Sequence[Source], data: DataSpec, *, are_bytes: bool) -> None:
-    """Raises UserError if the files suggest more tokens than a run can have. Tokens `are_bytes`
-    with the byte tokenizer."""
+    """Raises UserError if the file sizes suggest more tokens than a run can have.
+
+    `are_bytes` says that each byte is one token, as with the byte tokenizer.
+    """
     num_tokens = _text_bytes(sources) // (1 if are_bytes else BYTES_PER_TOKEN)
     if data.max_tokens is None and num_tokens > TOKENS_MAX:
         raise UserError(
@@ -87,7 +90,10 @@ def unreadable(name: str, error: OSError) -> UserError:
 
 
 def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
-    """`datasets` gets and parses every split before it slices one, whatever `max_tokens` is."""
+    """Returns the source for a slice of a split, and refuses one that would download too much.
+
+    `datasets` fetches and parses every split before it slices one, whatever `max_tokens` is.
+    """
     if path:
         files = file_sources([str(path.absolute())], Path(), DataReport(), data.split)
         return Source("slice", str(path), stamp=max(file.stamp for file in files))
@@ -102,6 +108,7 @@ def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
 
 
 def _text_bytes(sources: Sequence[Source]) -> int:
+    """Estimates the size of the sources after decompression."""
     packed = (*PACKED_ENDINGS, ".parquet", ".zip", ".tgz")
     return sum(s.num_bytes * (PACKED_RATIO if s.name.endswith(packed) else 1) for s in sources)
 

@@ -13,11 +13,15 @@ import numpy as np
 import numpy.typing as npt
 
 BLOCK_BYTES = 1 << 22
-"""Rows that are held and shuffled at once: a page of the file for each of 1,024 samples."""
+"""The bytes of rows that are held and shuffled at once. This gives each of 1,024 samples one page
+of the file."""
 
 
 def permutation(size: int, key: int) -> npt.NDArray[np.intp]:
-    """Shuffles `range(size)`. NumPy keeps raw bit streams, unlike its shuffles, across versions."""
+    """Returns a permutation of `range(size)` that depends only on `key`.
+
+    It sorts raw random bits, because NumPy keeps those stable across versions, unlike its shuffles.
+    """
     return np.argsort(np.random.PCG64(key).random_raw(size), kind="stable")
 
 
@@ -28,6 +32,8 @@ def row_offsets(rows: list[bytes]) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Block:
+    """A block in the spool's file: the offsets of its rows, followed by the shuffled rows."""
+
     position: int
     first_row: int
     num_rows: int
@@ -54,7 +60,7 @@ class Spool:
             yield from self._read(block, 0, block.num_rows)
 
     def rows_at(self, indexes: list[int]) -> list[bytes]:
-        """Returns the rows that came in at these positions."""
+        """Returns the rows at these indexes of the original, unshuffled order."""
         found = {}
         for block in self._blocks:
             if wanted := [i for i in indexes if 0 <= i - block.first_row < block.num_rows]:

@@ -1,6 +1,6 @@
-"""A node's endless, resumable stream of examples from the shards it holds.
+"""A node's endless, resumable stream of examples from the shards that it holds.
 
-It is also a `p2pdiloco.data.dealt_stream.Source`.
+The stream also implements `p2pdiloco.data.dealt_stream.Source`.
 """
 
 from collections.abc import Sequence
@@ -24,13 +24,15 @@ _VISITS = (1 << 63) // _POSITIONS
 
 @dataclass(frozen=True, slots=True)
 class _Visit(Generic[E]):
+    """One pass over a shard, with the order in which its rows are read."""
+
     number: int
     shard: ShardFile[E]
     order: npt.NDArray[np.intp]
 
 
 class RowStream(Generic[E]):
-    """Goes through one shard in a shuffled order, then through the next one that is present."""
+    """Reads one shard in a shuffled order, and then moves on to the next shard that is present."""
 
     shard_type: type[ShardFile[E]]
 
@@ -43,7 +45,8 @@ class RowStream(Generic[E]):
         self._first = first_shard(seed, node_key, num_shards)
         self._visit: _Visit[E] | None = None
         self.cursor = 0
-        """The whole state, within int64: the shards passed, and the examples taken of this one."""
+        """The stream's whole state, which fits an int64. It encodes the number of shards passed,
+        and the number of examples taken from the current shard."""
 
     @property
     def shard(self) -> int:
@@ -69,7 +72,7 @@ class RowStream(Generic[E]):
         return [self._turn.shard[int(self._turn.order[place])] for place in places]
 
     def wanted_shard(self, turns: Sequence[int]) -> int:
-        """The first shard of these turns that is missing, or else the one that is read next."""
+        """Returns the first missing shard among `turns`, or else the shard that is read next."""
         indexes = [turn % self._num_shards for turn in turns]
         missing = (index for index in indexes if not (self._folder / shard_name(index)).exists())
         return next(missing, indexes[0] if indexes else self.shard)
@@ -93,6 +96,8 @@ class RowStream(Generic[E]):
         return visit
 
     def _shuffled(self, index: int, name: str, number: int) -> _Visit[E] | None:
+        """Opens and shuffles shard `index`, seeded by `name` and `number`; None if it is
+        missing."""
         try:
             shard = self.shard_type(self._folder / shard_name(index))
         except StoreError as error:

@@ -1,4 +1,7 @@
-"""Tells from a sample what each column of a table could be, by its name and its values."""
+"""Describes what each column of a table could be, from its name and a sample of its values.
+
+`columns.py` uses these traits to choose the columns that a run learns.
+"""
 
 import re
 from collections import Counter
@@ -15,10 +18,12 @@ from p2pdiloco.data.rows import CLASS_NAME, COMPLETIONS, PROMPTS
 from p2pdiloco.data.unused import SPLIT_COLUMNS, is_redundant
 
 EXAMPLE_CHARACTERS_MAX = 60
-"""With its column's name, a value then fits a line."""
+"""The characters of an example value that are kept, so that it fits a line with its column's
+name."""
 
 COMPARED_ROWS_MAX = 50
-"""Enough to see whether one column repeats others, which takes a search in each row."""
+"""The most rows that are compared to see whether a column repeats others. Each row takes a search,
+and this many are enough."""
 
 _ANSWERS = (*COMPLETIONS, "summary", "translation", "reply", "target_text", "output_text")
 _BOOKKEEPING = re.compile(
@@ -47,7 +52,8 @@ class Table:
             for index, (name, count) in enumerate(counts.items())
             if self.examples[name] and (5 * count >= len(rows) or _names_an_answer(name))
         ]
-        """Those that hold anything. A key that few rows have counts only under a label's name."""
+        """The columns that hold any value. A key that fewer than a fifth of the rows have counts
+        only if it is named like an answer."""
 
     @cached_property
     def candidates(self) -> list["Column"]:
@@ -58,7 +64,7 @@ class Table:
 
     @property
     def lacks_header(self) -> bool:
-        """Whether the names of the columns look like one more row of them."""
+        """Whether the column names look like a row of data, so that the table has no header."""
         columns = self.candidates
         is_named = (c.has_a_known_name and not c.is_named_like_a_class for c in self.columns)
         if not columns or any(is_named):
@@ -70,7 +76,8 @@ class Table:
         return all(each.name.count("_") > 2 for each in columns)
 
     def repeats_others(self, name: str, others: Sequence[str]) -> bool:
-        """Whether a column mostly says again what the others say, or has the first within it."""
+        """Returns whether column `name` mostly repeats the `others`, or contains the first of
+        them."""
 
         def is_repeat(row: Cells) -> bool:
             texts = [str(row[other]) for other in others if not is_blank(row.get(other))]
@@ -82,6 +89,8 @@ class Table:
 
 
 class Column:
+    """One column of a sample, with the traits that suggest its role."""
+
     def __init__(self, name: str, rows: Sequence[Cells], *, is_first: bool) -> None:
         self.name = name
         self._is_first = is_first
@@ -97,7 +106,8 @@ class Column:
         self.tells_origin = bool(_ORIGIN.fullmatch(name)) and not _names_class_ids(name)
         """Whether it is named like a title or a source."""
         self.is_descriptive = self.tells_origin or bool(_PROPERTY.fullmatch(name))
-        """Whether its name is usual for a note on a text, although it could name an answer."""
+        """Whether its name usually denotes metadata about a text, though it could name an
+        answer."""
 
     @property
     def has_a_known_name(self) -> bool:
@@ -105,7 +115,7 @@ class Column:
 
     @cached_property
     def is_bookkeeping(self) -> bool:
-        """True for ids, dates and the like, and for what the reader has another use for."""
+        """Whether it holds ids, dates or the like, or has another use, as `system` does."""
         name = self.name
         if self.has_a_known_name and name != "id":
             return False
@@ -118,7 +128,10 @@ class Column:
 
     @property
     def may_be_learnt(self) -> bool:
-        """False for bookkeeping. Objects and amounts are learnt only under an answer's name."""
+        """Whether it could be an input or an answer.
+
+        Bookkeeping never can. Objects and amounts can only if the column has a known name.
+        """
         is_value = self._has_keys or any(isinstance(cell, dict) for cell in self._cells)
         return not self.is_bookkeeping and (self.has_a_known_name or not is_value)
 
@@ -134,11 +147,11 @@ class Column:
 
     @property
     def is_named_like_a_class(self) -> bool:
-        """Whether the header's cell is one of the column's classes."""
+        """Whether the column's name is also one of its repeating values."""
         return self.repeats and self.name in {"_".join(v.lower().split()) for v in self.values}
 
     def numbers(self, other: "Column") -> bool:
-        """Whether this column only numbers the classes that the other names."""
+        """Returns whether this column merely numbers the classes that `other` names."""
         if not (CLASS_NAME.fullmatch(other.name) and self.is_numeric) or other.is_numeric:
             return False
         pairs = set(zip(self.values, other.values, strict=False))
@@ -150,7 +163,7 @@ class Column:
 
     @cached_property
     def _has_keys(self) -> bool:
-        """Whether nearly every row has a number, a code, a date or an address of its own."""
+        """Whether nearly every row has a unique number, code, date or address."""
         keys = {value for value in self.values if len(value) < 300 and _KEY.fullmatch(value)}
         return len(keys) >= 0.9 * len(self.values)
 

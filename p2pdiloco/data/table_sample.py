@@ -24,20 +24,24 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 FILES_MAX = 16
-"""Several files are read, since each may hold one class."""
+"""The most files in a sample. Several are read, since each may hold only one class."""
 
 ROWS_MAX = 10_000
 CHARACTERS_MAX = 1 << 22
-"""So many rows, or so much text, show whether labels repeat, and take a fraction of a second."""
+"""The most rows and characters in a sample. They are enough to show whether labels repeat, and take
+a fraction of a second to read."""
 
 USUAL_ROWS_MAX = 200
-"""Fewer are enough where the reader recognizes the rows by itself, or where there is no table."""
+"""The smaller number of rows that is enough if the reader recognizes them by itself, or if the data
+is not a table."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableSample:
+    """The first rows of a table, and what reading them has shown."""
+
     rows: list[Cells] = field(default_factory=list)
-    """Empty for plain text, for exports of chats, and for what cannot be read."""
+    """The rows. There are none for plain text, exports of chats, and data that cannot be read."""
     usual_shape: tuple[str, ...] = ()
     """The columns of a conversation or a pair that the reader recognizes by their names."""
     has_header_line: bool = False
@@ -67,8 +71,11 @@ def sample_table(data: DataSpec, base: Path) -> TableSample:
 
 
 def sample_named(data: DataSpec, base: Path, names: Sequence[str]) -> TableSample:
-    """Samples the rows that have these columns. As the reader does for named columns, it looks in
-    every file and sheet, and below lines of notes."""
+    """Samples the rows that have all the columns `names`.
+
+    Like the reader when the spec names columns, it looks in every file and sheet, and below lines
+    of notes.
+    """
     sources = _largest_first(data, base)[: 1 if data.dataset else None]
     sampler = _NamedSampler(data, _NamedShapes(data, names))
     num_files = min(FILES_MAX, len(sources))
@@ -78,6 +85,8 @@ def sample_named(data: DataSpec, base: Path, names: Sequence[str]) -> TableSampl
 
 
 class _Kind(Enum):
+    """The kind of a sampled row: without columns, of a shape that the reader knows, or other."""
+
     NO_TABLE = auto()
     USUAL = auto()
     OTHER = auto()
@@ -85,7 +94,7 @@ class _Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Sampled:
-    """A row, or without `cells` a piece of data that has no columns to choose from."""
+    """A sampled row. Without `cells`, it stands for data that has no columns to choose from."""
 
     cells: Cells = field(default_factory=dict)
     usual_shape: tuple[str, ...] = ()
@@ -114,6 +123,8 @@ class _NamedShapes(Shapes):
 
 
 class _Sampler(FileReader[_Sampled]):
+    """Reads the first rows of files as cells, without converting them to records."""
+
     def __init__(self, data: DataSpec, shapes: Shapes) -> None:
         super().__init__(data, shapes, DataReport(), None)
         self.has_header_line = False
@@ -162,7 +173,7 @@ class _Sampler(FileReader[_Sampled]):
 
 
 class _NamedSampler(_Sampler):
-    """Passes over all that lacks the named columns."""
+    """A sampler that skips all rows and files that lack the named columns."""
 
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[_Sampled]:
         return iter(())

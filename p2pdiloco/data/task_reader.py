@@ -1,4 +1,4 @@
-"""How a task finds and reads its files. A task names its reader in `TaskTraits.reader`."""
+"""Defines how a task finds and reads its files. `TaskTraits.reader` names a task's reader."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -21,7 +21,8 @@ class TaskReader:
     """Whether the task's examples are only tokens, which `segments.py` can save for a restart."""
 
     rows_surveyed = 10_000
-    """The rows to which a new draft is fitted. Reading them takes about a second."""
+    """The number of rows to which a new draft of a spec is fitted. Reading them takes about a
+    second."""
 
     def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:
         self._data = data
@@ -41,7 +42,7 @@ class TaskReader:
         progress: Progress | None = None,
         start: int = 0,
     ) -> Iterator[tuple[int, Record]]:
-        """Yields the records of `sources[start:]`, each after the index of its source."""
+        """Yields the records of `sources[start:]`, each paired with the index of its source."""
         return read_sources(sources, self._data, report, progress, start)
 
     def identity(self, record: Record) -> JsonValue:

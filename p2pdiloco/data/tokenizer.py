@@ -21,14 +21,17 @@ from transformers.utils import cached_file
 from p2pdiloco.errors import UserError, one_line
 
 UNKNOWN_SAMPLE_TOKENS = 100_000
-"""Tokens after which mostly unknown data is refused without reading the rest."""
+"""The number of tokens after which mostly unknown data is refused without reading the rest."""
 
 _ADVICE = 'set data.tokenizer to a folder or hub name that has the model\'s tokenizer, or "bytes"'
 
 
 def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrainedTokenizerBase:
-    """Loads "bytes", a folder or a hub name, to split text as its tokenizer.json says. Code that
-    comes with a tokenizer is never run."""
+    """Loads the tokenizer "bytes", or one from a folder or the hub.
+
+    The result splits text as its tokenizer.json says. Code that comes with a tokenizer is never
+    run.
+    """
     tokenizer = byte_tokenizer() if source == "bytes" else _load_pretrained(source)
     if chat_template is not None:
         tokenizer.chat_template = _read_template(chat_template)
@@ -36,8 +39,11 @@ def load_tokenizer(source: str, chat_template: Path | None = None) -> PreTrained
 
 
 def auto_tokenizer(source: str, config: PretrainedConfig | None = None) -> PreTrainedTokenizerBase:
-    """Loads what AutoTokenizer gives: often a class that has rules of its own for splitting, and
-    takes only the vocabulary from tokenizer.json."""
+    """Loads the tokenizer as AutoTokenizer does.
+
+    That often gives a class with its own rules for splitting text, which takes only the vocabulary
+    from tokenizer.json.
+    """
     with _loading(source) as name:
         return AutoTokenizer.from_pretrained(name, config=config, trust_remote_code=False)
 
@@ -49,7 +55,7 @@ def tokenizer_in_file(source: str) -> Tokenizer | None:
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
-    """Writes the tokenizer with its chat templates; OSError if the disk refuses."""
+    """Writes the tokenizer with its chat templates. Raises OSError if writing fails."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _as_utf8(str(folder)) as name:
@@ -98,7 +104,7 @@ class UnknownTokens:
         self._first_origin = ""
 
     def count(self, tokens: npt.NDArray[np.int64], origin: str) -> int:
-        """Returns how many of `tokens` are unknown."""
+        """Counts `tokens` and returns how many are unknown. May raise as `require_mostly_known`."""
         num_unknown = 0 if self.id is None else int(np.count_nonzero(tokens == self.id))
         if not self._num_unknown:
             self._first_origin = origin
@@ -109,6 +115,7 @@ class UnknownTokens:
         return num_unknown
 
     def require_mostly_known(self) -> None:
+        """Raises UserError if more than half of the tokens so far are unknown."""
         if 2 * self._num_unknown > self._num_tokens:
             raise UserError(
                 f"the tokenizer turns {self._num_unknown / self._num_tokens:.0%} of the data into "
@@ -118,11 +125,12 @@ class UnknownTokens:
 
 
 def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
+    """Loads a tokenizer that follows its tokenizer.json, and refuses an empty vocabulary."""
     tokenizer = guessed = auto_tokenizer(source)
     with _loading(source) as name:
         if type(guessed) is not PreTrainedTokenizerFast and _rules_file(name):
             tokenizer = PreTrainedTokenizerFast.from_pretrained(name)
-            for key, token in guessed.special_tokens_map.items():  # some are the class's defaults
+            for key, token in guessed.special_tokens_map.items():  # Some are class defaults.
                 if tokenizer.backend_tokenizer.token_to_id(token) is not None:
                     setattr(tokenizer, key, token)
     # From a config.json alone, transformers builds special tokens and at most a word separator.
@@ -133,6 +141,7 @@ def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
 
 
 def _rules_file(name: str) -> str | None:
+    """Returns the path of the local or cached tokenizer.json, or None."""
     options = {"local_files_only": True, "_raise_exceptions_for_connection_errors": False}
     path: str | None = cached_file(
         name, "tokenizer.json", _raise_exceptions_for_missing_entries=False, **options
@@ -142,6 +151,7 @@ def _rules_file(name: str) -> str | None:
 
 @contextmanager
 def _loading(source: str) -> Iterator[str]:
+    """Yields a name under which `source` can be loaded, and turns any error into a UserError."""
     try:
         with _as_utf8(source) as name:
             yield name
@@ -152,7 +162,8 @@ def _loading(source: str) -> Iterator[str]:
 
 @contextmanager
 def _as_utf8(folder: str) -> Iterator[str]:
-    """Yields a UTF-8 path to the folder, by a link if need be: tokenizers takes no other."""
+    """Yields a UTF-8 path to the folder, through a link if needed, since tokenizers requires
+    one."""
     if os.fsencode(folder) == folder.encode(errors="replace") or not os.path.isdir(folder):
         yield folder
         return

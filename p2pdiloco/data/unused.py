@@ -1,6 +1,6 @@
 """Warns of unused columns and keys that could change what is learnt.
 
-Name and value decide; ids, sources, dates and the like get no warning.
+Both the name and the value of a field decide. Ids, sources, dates and the like get no warning.
 """
 
 import re
@@ -17,7 +17,8 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Document, Record, Tally
 
 PROSE_CHARACTERS_MIN = 200
-"""A text of this length is content under any name. Titles and categories are shorter."""
+"""The length from which a text counts as content under any name. Titles and categories are
+shorter."""
 
 COMPARED_VALUES_MAX = 200
 """The most values of a list or object that are searched for in the messages, one by one."""
@@ -61,15 +62,17 @@ class _Name:
     is_about_training: bool = False
     is_judging: bool = False
     is_negative: bool = False
-    """Whether its `true` speaks against the row."""
+    """Whether a true value speaks against learning the row, as with `toxic`."""
     is_harmless: bool = False
 
 
 def unused_in_chat(
     fields: Mapping[str, JsonValue], what: str, contents: Sequence[str] = ()
 ) -> Iterator[str]:
-    """Yields the warnings. `what` is a form such as "column {}", and `contents` are the texts that
-    the model does see."""
+    """Yields warnings about the unused fields of a conversation, a message or a part.
+
+    `what` is a format string such as "column {}". `contents` are the texts that the model does see.
+    """
     for name, value in fields.items():
         kind = _kind(name)
         if kind.is_harmless or is_blank(value) or value == {}:
@@ -84,8 +87,11 @@ def unused_in_chat(
 def unused_beside_text(
     cells: Mapping[str, JsonValue], text: str, *, is_named: bool
 ) -> Iterator[str]:
-    """Yields the warnings for a document, whose scores, classes and descriptions do not matter. Nor
-    does other content, if the spec names the column."""
+    """Yields warnings about the unused columns beside a document.
+
+    Scores, classes and descriptions get no warning. Nor does other content if the spec names the
+    text column (`is_named`).
+    """
     for name, value in cells.items():
         if is_blank(value):
             continue
@@ -100,7 +106,10 @@ def unused_beside_text(
 
 
 def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) -> None:
-    """Counts a row's text, and as lost the prose in unused columns that it does not repeat."""
+    """Adds a row's text to `tally`.
+
+    Prose in unused columns is lost, unless the record repeats it.
+    """
     seen = (
         [record.text]
         if isinstance(record, Document)
@@ -120,7 +129,7 @@ def is_media(name: str) -> bool:
 
 
 def names_an_input(name: str) -> bool:
-    """Whether a column is named like a part of a question, such as `choices` or `option_a`."""
+    """Returns whether a column is named like a part of a question, as `option_a` is."""
     words = re.findall("[a-z]+", name)
     if _kind(name).is_harmless or any(map(_NO_INPUT.fullmatch, words)):
         return False
@@ -128,13 +137,14 @@ def names_an_input(name: str) -> bool:
 
 
 def could_matter(name: str) -> bool:
-    """Whether the name alone is a reason to look at a column's values."""
+    """Returns whether a column's name alone is a reason to look at its values."""
     kind = _kind(name)
     return kind != _Name() and not kind.is_harmless
 
 
 def is_redundant(value: JsonValue, contents: Sequence[str]) -> bool:
-    """Tells whether a value is part of the messages, or the conversation written out."""
+    """Returns whether a value is contained in `contents`, or is a transcript of the
+    conversation."""
     texts = list(islice(_texts(value), COMPARED_VALUES_MAX + 1))
     if len(texts) > COMPARED_VALUES_MAX:
         return False
@@ -159,12 +169,16 @@ def _kind(name: str) -> _Name:
 
 
 def _last_word(name: str) -> str:
-    """The last word says what a column holds: sql_context is a context, context_length is not."""
+    """Returns the last word of a name, which says what the column holds.
+
+    For example, sql_context is a context, and context_length is not.
+    """
     words = re.findall("[a-z]+", name)
     return next((word for word in reversed(words) if len(word) > 1), name)
 
 
 def _is_content(kind: _Name, value: JsonValue) -> bool:
+    """Returns whether a field looks like content that the model was meant to see."""
     if kind.is_media:
         return not isinstance(value, int | float)
     if kind.is_content:
@@ -173,6 +187,7 @@ def _is_content(kind: _Name, value: JsonValue) -> bool:
 
 
 def _may_be_mark(name: str, value: JsonValue) -> bool:
+    """Returns whether a field might say that its row should not be learnt."""
     kind, said = _kind(name), truth(value)
     if name in SPLIT_COLUMNS:
         return str(value).lower() in _HELD_OUT
@@ -187,7 +202,7 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
 
 
 def _holds_mark(value: JsonValue) -> bool:
-    """Whether an object such as `metadata` holds a flag that says not to learn."""
+    """Returns whether an object such as `metadata` holds a mark that says not to learn."""
     return isinstance(value, dict) and any(
         mark_meaning(key.lower()) is not None and truth(item) == (not mark_meaning(key.lower()))
         for key, item in value.items()
@@ -201,6 +216,7 @@ def _is_flag(value: JsonValue) -> bool:
 
 
 def _texts(value: JsonValue) -> Iterator[str]:
+    """Yields the texts inside a value, without the roles and types of messages."""
     if isinstance(value, dict):
         value = [item for key, item in value.items() if key not in ("role", "from", "type")]
     if isinstance(value, list):

@@ -19,15 +19,19 @@ from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
 RECORDS_MAX = 100_000
-"""Each takes some hundred bytes while the training data is compared with it."""
+"""The most validation records that are read. Each takes a few hundred bytes of memory while the
+training data is compared with them."""
 
 _SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "train")
-"""Of a file or folder that has several splits, the first of these is read."""
+"""If a file or folder has several splits, the first of these that it has is read."""
 
 
 class Validation:
-    """Reads the files at once, and raises UserError if they have no rows. They are read as text,
-    unless the `task` has a reader of its own, which may need the `tokenizer`."""
+    """The records of the validation files, which must be kept out of the training data.
+
+    The constructor reads the files, and raises UserError if they have no rows. They are read as
+    text unless the `task` has a reader of its own, which may need the `tokenizer`.
+    """
 
     def __init__(
         self,
@@ -53,7 +57,8 @@ class Validation:
         raise errors[0]
 
     def without_its_files(self, sources: list[Source], report: DataReport) -> list[Source]:
-        """Returns the training sources that are left, as of a folder that has both kinds."""
+        """Returns the training sources without the validation files, which may share their
+        folder."""
         ours = {Path(source.name).resolve() for source in self.sources}
         left = []
         for source in sources:
@@ -69,7 +74,8 @@ class Validation:
         return left
 
     def leaves_out(self, record: Record, report: DataReport) -> bool:
-        """Returns whether a record of the training data is one of ours, and reports it if so."""
+        """Returns whether a training record is a copy of a validation record, and reports it if
+        so."""
         if origin := self._origins.get(self._digest(record)):
             report.skip("a copy of a row in data.eval_paths", f"{record.origin} = {origin}")
         return bool(origin)
@@ -93,6 +99,7 @@ class Validation:
 
 @contextmanager
 def _naming_the_key() -> Iterator[None]:
+    """Prefixes any UserError with the spec key and the option that name the validation files."""
     try:
         yield
     except UserError as error:

@@ -29,15 +29,19 @@ _LOOKS = {
         r"(\[object Object\],?)+\Z|System\.[\w.]+\[\]\Z|<[\w.]+ [^\n]{0,200} at 0x[0-9A-Fa-f]+>\Z"
     ),
 }
-"""What programs write in place of a value. Some of it can be meant, so it is still learnt."""
+"""Patterns of what programs write in place of a value. Such a text may be intended, so it is still
+learnt, with a warning."""
 _PATTERNS = {looks: re.compile(pattern) for looks, pattern in _LOOKS.items()}
 
 
 def value_warnings(
     cells: Mapping[str, JsonValue], used: Iterable[str], required: Collection[str]
 ) -> Iterator[str]:
-    """Yields warnings of the `used` cells. Raises RowError if one holds what cannot be learnt,
-    unless that is a gap in a column that is not `required`."""
+    """Yields warnings about the cells of the `used` columns.
+
+    Raises RowError if a cell cannot be learnt, unless it counts as empty and its column is not
+    `required`.
+    """
     for name in used:
         cell = cells[name]
         if isinstance(cell, NoText):
@@ -62,7 +66,10 @@ def with_class_names(value: JsonValue) -> JsonValue:
 
 
 def _leaves(value: JsonValue) -> Iterator[JsonValue]:
-    """Yields the single values. A null counts only in a list, where it is a gap among labels."""
+    """Yields the single values inside a value.
+
+    A null in a list is a missing label, and is "null".
+    """
     if isinstance(value, dict):
         for item in value.values():
             yield from _leaves(item)
@@ -74,6 +81,7 @@ def _leaves(value: JsonValue) -> Iterator[JsonValue]:
 
 
 def _warning(value: JsonValue, column: str) -> str | None:
+    """Returns the warning about one value, if any. Raises RowError for a number without a class."""
     match value:
         case ClassNumber(name=None):
             raise RowError(f"column {shown(column)} has no class, but a number such as -1")

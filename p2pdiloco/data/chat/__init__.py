@@ -1,1 +1,5 @@
-"""Conversations: `conversations.py` builds one from a row, and `rendering.py` tokenizes it."""
+"""Reads and renders conversations.
+
+`conversations.py` builds a conversation from a row, with `turns.py` for its messages and `parts.py`
+for their content. `rendering.py` applies the chat template and finds the answers.
+"""

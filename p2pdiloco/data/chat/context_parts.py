@@ -9,10 +9,11 @@ from p2pdiloco.data.records import Piece, Span
 def context_spans(
     text: str, within: Span, pieces: Sequence[Piece], reasoning: str
 ) -> list[Span] | None:
-    """Returns where the pieces that are not learnt stand, in order, or None if one is not found.
+    """Returns the spans of `text` that hold the unlearnt pieces, or None if a piece is not found.
 
-    They are looked for from the end, which is that of the content. A template may trim them,
-    rewrite the tags of a think block, and leave out the reasoning.
+    The search runs backwards from the end of `within`, where the answer's content ends. It allows
+    for a template that trims the pieces, rewrites the tags of a think block, or omits the
+    reasoning.
     """
     first, cursor = within
     spans: list[Span] = []
@@ -28,7 +29,7 @@ def context_spans(
             end = start + len(core)
             if text.startswith(blanks := fragment[len(fragment.rstrip()) :], end):
                 end += len(blanks)
-            while start > first and text[start - 1] == " ":  # It is part of the word's token.
+            while start > first and text[start - 1] == " ":  # Spaces join the next word's token.
                 start -= 1
             spans.append((start, spans.pop()[1] if is_joined else end))
         is_joined = not is_learnt
@@ -36,6 +37,7 @@ def context_spans(
 
 
 def without(spans: Sequence[Span], gaps: Sequence[Span]) -> Iterator[Span]:
+    """Yields the parts of `spans` that lie outside the sorted `gaps`."""
     for start, end in spans:
         for gap_start, gap_end in (*gaps, (end, end)):
             if start < min(gap_start, end):
@@ -44,5 +46,6 @@ def without(spans: Sequence[Span], gaps: Sequence[Span]) -> Iterator[Span]:
 
 
 def _fragments(pieces: Sequence[Piece]) -> Iterator[Piece]:
+    """Splits the pieces at think tags, and drops blank fragments."""
     for text, is_learnt in pieces:
         yield from ((part, is_learnt) for part in THINK_TAG.split(text) if part.strip())

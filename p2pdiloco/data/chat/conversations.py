@@ -27,8 +27,11 @@ Cells = dict[str, JsonValue]
 def read_conversation(
     cells: Cells, shape: tuple[str, ...], origin: str, system: str | None, *, is_pair: bool
 ) -> tuple[Conversation, list[str]]:
-    """Returns the conversation and the warnings about its messages. Of a preference pair, the last
-    answer alone is learnt: the turns before it are the prompt that both sides share."""
+    """Returns the conversation in the columns of `shape`, and the warnings about its messages.
+
+    In a preference pair only the last answer is learnt. The turns before it are the prompt that
+    both sides share.
+    """
     cells = {name: value for name, value in cells.items() if not is_blank(value)}
     if missing := [name for name in shape if name not in cells]:
         raise RowError(f"column {missing[0]} is empty")
@@ -63,12 +66,14 @@ def with_other_answer(
     chat: Conversation, value: JsonValue, column: str
 ) -> tuple[Conversation, list[str]] | None:
     """Returns the chat with `value` in place of its last answer, and the warnings about `value`.
-    Returns None if `value` has a user's message, and is therefore a chat of its own."""
+
+    Returns None if `value` has a user message, and is therefore a chat of its own.
+    """
     answer = _answer(value, column, is_pair=True)
     roles = [each.role for each in answer]
     if "user" in roles:
         return None
-    # An answer that brings tools' results replaces those of the chat too.
+    # An answer that includes tool results also replaces the tool results at the end of the chat.
     replaced = ("assistant", "tool") if "tool" in roles else ("assistant",)
     messages = list(chat.messages)
     while messages and messages[-1]["role"] in replaced:
@@ -79,6 +84,7 @@ def with_other_answer(
 
 
 def holds_messages(value: JsonValue) -> bool:
+    """Returns whether a value is a message, a list with messages, or such a list as a string."""
     if isinstance(value, str):
         return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
     return any(map(is_message, value if isinstance(value, list) else [value]))
@@ -90,6 +96,7 @@ def _messages(value: JsonValue, column: str) -> list[Turn]:
 
 
 def _side(value: JsonValue, column: str, role: str) -> list[Turn]:
+    """Reads a prompt or an answer. Plain text becomes a single message with this role."""
     if holds_messages(value):
         return _messages(value, column)
     return [turn(role, as_text(value, f"column {column}"))]
@@ -102,13 +109,17 @@ def _answer(value: JsonValue, column: str, *, is_pair: bool) -> list[Turn]:
 
 
 def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
+    """Reads the prompt, with any context columns appended. Answers inside it are not learnt."""
     if contexts := [as_text(extras[n], f"column {n}") for n in CONTEXTS if n in extras]:
         return [turn("user", "\n\n".join([as_text(value, column), *contexts]))]
     return [replace(each, is_learnt=False) for each in _side(value, column, "user")]
 
 
 def _joined(asked: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
-    """Joins prompt and answer without repeats: preference data often has one in the other."""
+    """Joins the prompt and the answer.
+
+    In preference data one of them often repeats turns of the other, and the repeats are dropped.
+    """
     if not is_pair:
         return asked + answer
     if _questions(answer).issuperset(_questions(asked)):
@@ -124,6 +135,7 @@ def _questions(turns: list[Turn]) -> set[str]:
 
 
 def _history(value: JsonValue) -> list[Turn]:
+    """Reads the column `history`, which holds messages or [question, answer] pairs."""
     pairs = structured(value, "column history") or []
     if holds_messages(pairs):
         return read_turns(pairs, "history")
@@ -138,6 +150,7 @@ def _history(value: JsonValue) -> list[Turn]:
 
 
 def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
+    """Prepends the system column's message. Raises RowError if the chat has a different one."""
     if isinstance(value, dict):
         value = value.get("parts", value.get("content", value))
     if not (system := read_content(value).text):

@@ -1,4 +1,8 @@
-"""Reads the exports of chat programs whose roles are clear, and recognizes those of others."""
+"""Reads the conversations that chat programs export.
+
+Exports of assistants such as ChatGPT have clear roles, and are read. Exports of messengers and some
+others are only recognized, so that the user can be told to convert them.
+"""
 
 import re
 from collections.abc import Iterator
@@ -56,6 +60,7 @@ def exported_messages(row: dict[str, JsonValue]) -> JsonValue:
 
 
 def _said(row: Any) -> Iterator[Said]:
+    """Yields the role and text of each message, or nothing if the row is not a known export."""
     match row:
         case {"mapping": dict(nodes), "title": _}:
             for node in _branch(nodes, row.get("current_node"), "parent"):
@@ -72,7 +77,7 @@ def _said(row: Any) -> Iterator[Said]:
 
 
 def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[Any]:
-    """Returns the way from the root to a node. Edits and retries lie on other branches."""
+    """Returns the nodes from the root to `last`. Edits and retries lie on other branches."""
     left, branch, name = dict(nodes), [], last or next(reversed(nodes), "")
     while node := left.pop(name, None):
         branch.append(node)
@@ -81,7 +86,7 @@ def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[An
 
 
 def _of_chatgpt(message: Any) -> Iterator[Said]:
-    """Leaves out tools, reasoning and hidden instructions."""
+    """Yields a ChatGPT message, unless it belongs to tools, reasoning or hidden instructions."""
     match message:
         case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
             if message.get("recipient", "all") == "all":

@@ -9,7 +9,7 @@ from p2pdiloco.data.records import Conversation
 
 
 def shortened(conversation: Conversation, num_tokens: int, num_characters: int) -> Conversation:
-    """Leaves out what lies beyond these tokens or these characters."""
+    """Returns the conversation with less of what lies beyond `num_tokens` or `num_characters`."""
     conversation = _without_late_exchanges(conversation, num_tokens)
     messages = [
         message
@@ -21,8 +21,10 @@ def shortened(conversation: Conversation, num_tokens: int, num_characters: int) 
 
 
 def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conversation:
-    """Drops the exchanges beyond `num_tokens`, counting one token for each message. The last
-    exchange stays, because templates render it in a way of its own."""
+    """Drops the exchanges beyond `num_tokens`, counting one token for each message.
+
+    The last exchange stays, because templates render it differently from the others.
+    """
     messages = conversation.messages
     late = [i for i in range(num_tokens, len(messages)) if messages[i]["role"] == "user"]
     if len(late) < 2:
@@ -37,8 +39,10 @@ def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conv
 
 
 def _without_middle(value: JsonValue, size: int) -> JsonValue:
-    """Cuts the middle of long texts. The end and the think block stay, since templates read
-    them."""
+    """Cuts the middle out of a long text, and keeps `size` characters at each end.
+
+    The end of the text and its think tags stay, since templates look at them.
+    """
     if not isinstance(value, str) or len(value) <= 2 * size:
         return value
     parts = THINK_TAG.split(value)

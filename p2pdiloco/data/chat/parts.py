@@ -39,7 +39,7 @@ class Content:
 
 
 def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
-    """Sorts a message's parts by kind. A tool may also return any data, which becomes JSON."""
+    """Sorts a message's parts by kind. A tool's result may be any data, and then becomes JSON."""
     if not isinstance(value, list | dict):
         return Content([(as_text(value, "a message"), True)])
     parts = value if isinstance(value, list) else [value]
@@ -64,6 +64,7 @@ def _is_part(value: JsonValue) -> bool:
 
 
 def _add(content: Content, part: Message) -> None:
+    """Adds one part to `content` according to its type. Raises RowError for an unknown type."""
     kind = _type(part)
     if kind in _TEXTS or kind in _THOUGHTS:
         _add_text(content, part, is_thought=part.pop("thought", None) is True or kind in _THOUGHTS)
@@ -90,6 +91,7 @@ def _type(part: Message) -> str:
 
 
 def _add_text(content: Content, part: Message, *, is_thought: bool) -> None:
+    """Adds a part that holds text or reasoning. Its marks apply to everything inside it."""
     if (value := take(part, *_TEXT_KEYS)) is None:
         raise RowError("a part of a message has no text")
     inner, marks = read_content(value), read_marks(part)
@@ -105,6 +107,7 @@ def _add_text(content: Content, part: Message, *, is_thought: bool) -> None:
 
 
 def _add_result(content: Content, part: Message) -> None:
+    """Adds a tool's result as a message of the role `tool`."""
     inner = read_content(take(part, "content", "response", "output", "value"), is_tool=True)
     names = {"tool_call_id": take(part, "tool_use_id", "id"), "name": part.get("name")}
     known = {key: value for key, value in names.items() if value is not None}

@@ -1,8 +1,8 @@
-"""Keeps a default system message and a default for thinking in a chat template.
+"""Stores a default system message and a default for thinking in a chat template.
 
-They are a few lines of Jinja around the template's own text, so every program that applies the
-template gets them. The lines use only the Jinja that published templates do, since llama.cpp and
-others have renderers of their own.
+The defaults are a few lines of Jinja around the template's own text, so every program that applies
+the template gets them. The lines use only Jinja features that published templates use, since
+llama.cpp and others have their own renderers.
 """
 
 import copy
@@ -48,8 +48,8 @@ class Thinking:
     switches: dict[str, bool] = field(default_factory=dict)
     """Variables of the template, such as `enable_thinking`."""
     opening: str | None = None
-    """Where no switch helps: the text in place of the template's generation prompt, unless the
-    request switches thinking on."""
+    """The text that replaces the template's generation prompt if no switch has the right effect. It
+    is not used if the request switches thinking on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +57,12 @@ class PromptDefaults:
     """What a prompt gets unless its request says otherwise."""
 
     system: str | None = None
-    """The system message of a chat that begins with none. A chat with an empty one gets none."""
+    """The system message for a chat that has none. A chat with an empty system message gets
+    none."""
     thinking: Thinking = field(default_factory=Thinking)
 
     def with_system(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Adds the system message as the template would, for a caller that is to extend it."""
+        """Adds the default system message as the template would, for a caller that extends it."""
         if not self.system or (messages and messages[0].get("role") in ("system", "developer")):
             return messages
         return [{"role": "system", "content": self.system}, *messages]
@@ -86,8 +87,10 @@ def defaults_in(tokenizer: PreTrainedTokenizerBase) -> PromptDefaults:
 def with_defaults(
     tokenizer: PreTrainedTokenizerBase, defaults: PromptDefaults
 ) -> PreTrainedTokenizerBase:
-    """Returns a tokenizer whose templates have these defaults in place of any earlier ones. It
-    shares its vocabulary with the given one."""
+    """Returns a tokenizer whose templates have these defaults in place of any earlier ones.
+
+    The result shares its vocabulary with `tokenizer`, whose own templates do not change.
+    """
     if not tokenizer.chat_template or defaults_in(tokenizer) == defaults:
         return tokenizer
     templates = tokenizer.chat_template
@@ -100,17 +103,18 @@ def with_defaults(
 
 
 def for_examples(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
-    """Returns the tokenizer without its default for thinking, so that examples teach that anew."""
+    """Returns the tokenizer without its default for thinking, which new examples decide afresh."""
     return with_defaults(tokenizer, PromptDefaults(defaults_in(tokenizer).system))
 
 
 def start_of_own_text(template: str) -> int:
-    """Returns the place at which the lines of the defaults end; 0 if the template has none."""
+    """Returns the index at which the lines of the defaults end, or 0 if the template has none."""
     lines, _ = _split(template)
     return len(lines) + len(_END) if lines else 0
 
 
 def _wrapped(template: str, defaults: PromptDefaults) -> str:
+    """Returns the template with lines for these defaults, which replace any earlier ones."""
     _, own = _split(template)
     lines = ""
     if defaults.system:
@@ -137,11 +141,11 @@ def _switch_line(name: str, value: bool) -> str:
 
 
 def _filled(line: str, value: str | bool) -> str:
-    """Writes the value as JSON, which Jinja reads as a literal whatever a text contains."""
+    """Replaces VALUE in a line with the value as JSON, which Jinja always reads as a literal."""
     return line.replace("VALUE", json.dumps(value, ensure_ascii=False))
 
 
 def _text_in(lines: str, line: str) -> str | None:
-    """Returns the text with which `line` is filled, if it is among the lines."""
+    """Returns the text that fills VALUE in `line`, or None if that line is not among `lines`."""
     found = re.search("\n" + re.escape(line).replace("VALUE", '(".*")'), lines)
     return str(json.loads(found[1])) if found else None

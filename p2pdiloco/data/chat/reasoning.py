@@ -26,13 +26,17 @@ def has_reasoning(message: Message) -> bool:
 
 
 def reasoning_key(render: Callable[[Message], str]) -> str | None:
-    """Returns the key under which a template takes reasoning, or None if it has no place for it but
-    the content. `render` gives a chat that ends with this answer, or "" if it is refused."""
+    """Returns the message key under which a template takes reasoning.
+
+    Returns None if reasoning can only go into the content. `render` renders a chat that ends with
+    the given answer, and returns "" if the template refuses it.
+    """
     answer: Message = {"role": "assistant", "content": "A"}
     for key in REASONING_KEYS:
         if _PROBE in render({**answer, key: _PROBE}):
             return key
-    # A template that closes an empty block by itself would write two.
+    # A template that writes an empty think block by itself needs a key too. With the reasoning in
+    # the content, the answer would have two blocks.
     around = render({**answer, "content": _PROBE}).partition(_PROBE)[0]
     return REASONING_KEYS[0] if around.rstrip().endswith("</think>") else None
 

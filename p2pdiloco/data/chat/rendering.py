@@ -1,9 +1,10 @@
-"""Renders a chat with its template, and finds the assistant's turns.
+"""Renders a chat with its template, and finds the assistant's turns in the text.
 
-The conversation is rendered twice: as it is, and with a marker after each message's content and
-each called function's name. The markers show where the template put each message, and which it left
-out. A turn runs from the end of the generation prompt through the end-of-turn token. Content is
-never searched for role headers, and a template may rewrite or move earlier messages.
+The conversation is rendered twice: once as it is, and once with a marker after each message's
+content and each called function's name. The markers show where the template put each message, and
+which messages it left out. A turn runs from the end of the generation prompt through the
+end-of-turn token. Content is never searched for role headers, and a template may rewrite or move
+earlier messages.
 """
 
 import json
@@ -29,13 +30,14 @@ from p2pdiloco.data.records import Conversation, DataReport, Message, Span
 from p2pdiloco.errors import UserError
 
 IRREGULAR_TURNS_MAX = 1000
-"""Assistant turns of one conversation that call tools or do not follow a user's message. Each
-takes a rendering of all that precedes it, so their cost is quadratic."""
+"""The most assistant turns in one conversation that call tools or do not follow a user message.
+Each needs a rendering of everything before it, so their cost is quadratic."""
 
 NO_REASONING = "the chat template leaves out the reasoning of an answer"
 
 _STEM = "7305918264"
-"""Markers are digits, which neither escaping nor a change of case alters."""
+"""The start and end of every marker. Markers are digits, which neither escaping nor a change of
+case alters."""
 _MARKER = re.compile(rf"{_STEM}\d{{12}}{_STEM}")
 _CLOSING_TAG = re.compile(r"</\w+>\Z")
 RENDER_ERRORS = (
@@ -66,12 +68,15 @@ class _AnswerFrame:
     closing: re.Pattern[str]
     """The text from the end of the answer through the end of the turn. It may match nothing."""
     ending: str
-    """The end of the last turn: one token if all is well, else plain text or nothing."""
+    """The text that ends the last turn. It should be one token, but may be plain text or empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class RenderedChat:
-    """A conversation as text, with the positions of its messages."""
+    """A conversation as text, with the positions of its messages.
+
+    `marked` holds the messages with their markers.
+    """
 
     conversation: Conversation
     text: str
@@ -86,7 +91,7 @@ def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 class ChatTemplate:
-    """A tokenizer's chat template, or its set of named ones."""
+    """Renders chats with a tokenizer's template or named templates, and finds the answers."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, report: DataReport) -> None:
         if not tokenizer.chat_template:
@@ -158,6 +163,8 @@ class ChatTemplate:
 
     @cached_property
     def _reasoning_key(self) -> str | None:
+        """The key under which this template takes reasoning, or None."""
+
         def render(answer: Message) -> str:
             question: Message = {"role": "user", "content": "?"}
             for before in ([question], [{**question, "role": "system"}, question]):
@@ -168,6 +175,7 @@ class ChatTemplate:
         return reasoning_key(render)
 
     def _with_reasoning_in_place(self, conversation: Conversation) -> Conversation:
+        """Moves each answer's reasoning to the key that the template reads, if there is one."""
         if not any(map(has_reasoning, conversation.messages)) or not (key := self._reasoning_key):
             return conversation
         messages = [with_reasoning_under(key, message) for message in conversation.messages]
@@ -177,6 +185,7 @@ class ChatTemplate:
         return replace(conversation, messages=messages)
 
     def _locate(self, conversation: Conversation) -> RenderedChat:
+        """Renders the chat with and without markers, and checks that nothing is left out."""
         messages, tools = conversation.messages, conversation.tools
         text = self._render(messages, tools)
         marked = [self._marked(message, index) for index, message in enumerate(messages)]
@@ -213,6 +222,7 @@ class ChatTemplate:
         return str(text)
 
     def _require_message(self, chat: RenderedChat, index: int) -> None:
+        """Raises UnusableChatError if the template has left out this message or its tool calls."""
         message, origin = chat.conversation.messages[index], chat.conversation.origin
         content, *calls = _markers(message, index)
         if any(call not in chat.positions for call in calls):
@@ -223,6 +233,7 @@ class ChatTemplate:
             self._report.warn("the chat template leaves out the text beside a tool call", origin)
 
     def _ignores_tools(self, chat: RenderedChat) -> bool:
+        """Returns whether the chat renders to the same text without its list of tools."""
         try:
             return self._render(chat.conversation.messages, None) == chat.text
         except UnusableChatError:
@@ -240,10 +251,15 @@ class ChatTemplate:
             self._report.warn(what, conversation.origin)
 
     def _turn(self, chat: RenderedChat, index: int, start: int, layout: _AnswerFrame) -> list[Span]:
+        """Returns the spans of the assistant's turn that begins at `start`.
+
+        There is one span, or two if the template writes tool results inside the turn.
+        """
         message = chat.conversation.messages[index]
         answer, end = _content(message).strip(), chat.positions.get(_marker(index), 0)
         if answer and chat.text.endswith(answer, 0, end):
-            # An answer may begin like a part of the generation prompt that this turn lacks.
+            # The answer itself may begin like the generation prompt, which would put `start` inside
+            # the answer.
             start = min(start, end - len(answer))
         if not _calls(message):
             return [(start, _closed(chat, end, layout))]
@@ -255,6 +271,7 @@ class ChatTemplate:
         return [(start, self._calls_end(chat, calls_only, layout)), text]
 
     def _calls_end(self, chat: RenderedChat, so_far: list[Message], layout: _AnswerFrame) -> int:
+        """Returns where the tool calls of the last message in `so_far` end in the chat's text."""
         partial = self._render(so_far, chat.conversation.tools).rstrip()
         if layout.ending and layout.ending in _MARKER.split(partial)[-1]:
             return _closed(chat, _align(chat, partial.rpartition(layout.ending)[0]), layout)
@@ -274,6 +291,7 @@ class ChatTemplate:
         return before
 
     def _layout(self, tools: Tools) -> _AnswerFrame:
+        """Returns the frame around answers, which is probed once with tools and once without."""
         if bool(tools) not in self._layouts:
             try:
                 self._layouts[bool(tools)] = self._probe([], tools)
@@ -283,6 +301,7 @@ class ChatTemplate:
         return self._layouts[bool(tools)]
 
     def _probe(self, system: list[Message], tools: Tools) -> _AnswerFrame:
+        """Finds the frame around answers, by rendering test chats whose contents are markers."""
         roles = enumerate(["user", "assistant"] * 2)
         turns: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
         once = twice = self._render(system + turns[:2], tools)
@@ -298,7 +317,8 @@ class ChatTemplate:
         )
 
     def _closing(self, once: str, twice: str) -> tuple[re.Pattern[str], str]:
-        """Finds how answers end, from renderings of one exchange and of two."""
+        """Returns the frame's `closing` and `ending`, from renderings of one exchange and of
+        two."""
         last, between = _after(_marker(1), once), _after(_marker(1), twice)
         tokens, tokens_between = map(self._added_pattern.findall, (last, between))
         eos = self._tokenizer.eos_token
@@ -318,6 +338,10 @@ class ChatTemplate:
 
 
 def _marker(index: int, part: int = 0) -> str:
+    """Returns the marker of message `index`.
+
+    Part 0 is its content, and the others its tool calls.
+    """
     return f"{_STEM}{index:07d}{part:05d}{_STEM}"
 
 
@@ -327,6 +351,7 @@ def _markers(message: Message, index: int) -> list[str]:
 
 
 def _with_markers(message: Message, index: int) -> Message:
+    """Returns the message with a marker after its content and after each called function's name."""
     marked = dict(message)
     body, rest = _split(message)
     if body:
@@ -345,8 +370,11 @@ def _marked_call(call: JsonValue, marker: str) -> JsonValue:
 
 
 def _split(message: Message) -> tuple[str, str]:
-    """Splits the content where a marker changes nothing: templates trim white space, and some
-    recognize a tool's response in a user's message by its closing tag."""
+    """Splits a message's content at a place where a marker does not change the rendering.
+
+    Templates trim trailing white space, and some recognize a tool result in a user message by its
+    closing tag. The marker therefore goes before both.
+    """
     content = _content(message)
     body = content.rstrip()
     if message["role"] == "user":
@@ -364,8 +392,10 @@ def _calls(message: Message) -> list[JsonValue]:
 
 
 def _in_openai_form(message: Message) -> Message:
-    """Converts arguments to JSON text and no content to null, as DeepSeek's template and others
-    need."""
+    """Returns a message with its tool calls in OpenAI's form, which DeepSeek's template needs.
+
+    Arguments become JSON text, and empty content becomes null. Some other templates need this too.
+    """
     calls = list(map(_with_text_arguments, _calls(message)))
     return (
         {**message, "content": _content(message) or None, "tool_calls": calls} if calls else message
@@ -394,6 +424,7 @@ def _usual_start(chat: RenderedChat, index: int, layout: _AnswerFrame) -> int | 
 
 
 def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Span]:
+    """Returns the spans inside a turn that are marked as not to be learnt."""
     if not (pieces := chat.conversation.context_parts.get(index)):
         return []
     within = turn[0][0], chat.positions.get(_marker(index), turn[-1][1])
@@ -404,13 +435,17 @@ def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Spa
 
 
 def _closed(chat: RenderedChat, end: int, layout: _AnswerFrame) -> int:
+    """Extends an answer that ends at `end` through the text that closes its turn."""
     closing = layout.closing.match(chat.text, end)
     return closing.end() if closing else end
 
 
 def _align(chat: RenderedChat, partial: str) -> int:
-    """Finds where a rendering of the first messages ends in the whole text. Only what follows the
-    last message is compared, since the template may render earlier ones differently."""
+    """Returns where `partial`, a rendering of the first messages, ends in the whole chat's text.
+
+    Only the text after the last message is compared, since the template may render earlier messages
+    differently.
+    """
     markers = [marker for marker in _MARKER.findall(partial) if marker in chat.positions]
     if not markers:
         return _follow(chat.text, 0, partial)
@@ -425,10 +460,12 @@ def _follow(text: str, start: int, expected: str) -> int:
 
 
 def _after(marker: str, text: str) -> str:
+    """Returns the text between `marker` and the next marker."""
     return _MARKER.split(text.partition(marker)[2])[0]
 
 
 def _through(part: str, text: str) -> str:
+    """Returns `text` up to and including the first occurrence of `part`."""
     return text[: text.index(part) + len(part)]
 
 

@@ -30,13 +30,13 @@ _DECLARATIONS = ("functionDeclarations", "function_declarations")
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """A message, and what its row says about it."""
+    """A message, with what its row says about learning it and any warnings about it."""
 
     message: Message
     is_learnt: bool = True
-    """Whether it is learnt, if it is the assistant's."""
+    """Whether the message is learnt. This matters only for the assistant's messages."""
     pieces: tuple[Piece, ...] = ()
-    """Its reasoning and text, if only a part of them is learnt."""
+    """The pieces of its reasoning and text if only some of them are learnt, and otherwise empty."""
     warnings: tuple[str, ...] = ()
 
     @property
@@ -53,6 +53,7 @@ def turn(role: str, content: str) -> Turn:
 
 
 def read_turns(value: JsonValue, column: str) -> list[Turn]:
+    """Reads a list of messages, or a JSON string of one. `column` names it in errors."""
     items = structured(value, f"column {column}")
     if not isinstance(items, list):
         raise RowError(f"column {column} is not a list of messages")
@@ -74,7 +75,7 @@ def read_tools(value: JsonValue) -> list[JsonValue] | None:
 
 
 def _read_message(item: Message) -> list[Turn]:
-    """Returns one turn, after those of the tools' results that the message holds."""
+    """Returns the message's turn, preceded by a turn for each tool result that it holds."""
     fields: Message = {column_name(key): value for key, value in item.items() if value is not None}
     name = column_name(as_text(take(fields, "role", "from", "speaker"), "a role"))
     if name not in _ROLES:
@@ -88,6 +89,7 @@ def _read_message(item: Message) -> list[Turn]:
 
 
 def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
+    """Builds a turn from its content and its other fields, and applies the marks among those."""
     marks, warnings = read_marks(fields), content.warnings
     others = {k: v for k, v in fields.items() if k not in marks and k not in REASONING_KEYS}
     message: Message = {"role": role, "content": content.text, **others}
@@ -110,7 +112,10 @@ def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
 
 
 def _take_content(fields: Message, name: str) -> Content:
-    """Gathers text, reasoning and calls from their keys."""
+    """Collects a message's text, reasoning and tool calls. `name` is its role as written.
+
+    The keys of the text and the calls are removed from `fields`.
+    """
     value = take(fields, "content", "value", "text", "parts")
     calls = take(fields, "tool_calls", "function_call")
     if name in _CALL_ROLES:
@@ -131,8 +136,10 @@ def _take_content(fields: Message, name: str) -> Content:
 
 
 def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
-    """Splits text by axolotl's ranges, which include their last character. If any is learnt, the
-    rest is not."""
+    """Splits text into pieces by axolotl's ranges, whose end offsets are inclusive.
+
+    Text outside the ranges is learnt only if none of the ranges is.
+    """
     marked = []
     for each in ranges:
         match each:
@@ -151,6 +158,7 @@ def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
 
 
 def _tool_call(value: JsonValue, warnings: list[str]) -> JsonValue:
+    """Returns a tool call in the form that templates take, and may add to `warnings`."""
     call = _object(value, "a tool call")
     function = _function(call, "a tool call")
     arguments = take(function, "arguments", "parameters", "args", "input") or {}
@@ -167,6 +175,7 @@ def _tool_call(value: JsonValue, warnings: list[str]) -> JsonValue:
 
 
 def _function(item: Message, what: str) -> Message:
+    """Returns the function of a tool or a call, whether or not it is nested under `function`."""
     function = _object(item.get("function", item), what)
     if not isinstance(function.get("name"), str):
         raise RowError(f"{what} has no name")
@@ -174,6 +183,7 @@ def _function(item: Message, what: str) -> Message:
 
 
 def _objects(value: JsonValue, what: str) -> list[Message]:
+    """Returns a list of objects from one object, a list of them, or a JSON string of either."""
     value = structured(value, what) or []
     return [_object(item, what) for item in (value if isinstance(value, list) else [value])]
 

@@ -17,17 +17,20 @@ from p2pdiloco.data.rows import Shapes
 from p2pdiloco.errors import UserError
 
 BATCH_ROWS = 32
-"""Small, because each row may be a whole book."""
+"""The rows that are read at once. They are few, because each row may be a whole book."""
 
 PICTURE_BATCH_ROWS = 4
-"""Smaller still, because each row may hold several photos."""
+"""The rows that are read at once if they have pictures, since each may hold several photos."""
 
 _TOO_MANY_BYTES = f"its pictures have more than {PICTURE_BYTES_MAX:,} bytes; scale them down"
 
 
 def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize) -> Iterator[Row]:
-    """Yields the rows. Columns that cannot matter are null and unread. Unless the shapes take
-    pictures, those are unread too, and a note stands for them."""
+    """Yields the rows of a Parquet or Arrow file.
+
+    Columns that cannot matter are not read, and appear as null. Pictures are not read either unless
+    the shapes take them, and a stand-in takes their place.
+    """
     import pyarrow
 
     number = 0
@@ -52,6 +55,8 @@ def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize
 def _batches(
     file: IO[bytes], shapes: Shapes, size: UnpackedSize
 ) -> Iterator[tuple[dict[str, str | None], RowValues, Any]]:
+    """Yields small batches, each with the stand-ins for unread columns and a converter of
+    values."""
     from pyarrow import ipc, parquet
 
     num_rows = PICTURE_BATCH_ROWS if shapes.takes_pictures else BATCH_ROWS
@@ -81,7 +86,7 @@ def _batches(
 
 
 def _columns(schema: Any, shapes: Shapes) -> tuple[list[str], dict[str, str | None]]:
-    """Returns the columns to read, and what stands for a column that is not read."""
+    """Returns the columns to read, and the value that stands in for each column if it is unread."""
     wanted: list[str] = []
     unread: dict[str, str | None] = dict.fromkeys(schema.names)
     takes_any_binary = shapes.takes_any and shapes.takes_pictures

@@ -25,8 +25,11 @@ _Convert = Callable[[Any], Any]
 
 
 class RowValues:
-    """Converts the rows of one table. The text of a value never depends on other rows, so that
-    all shards spell it alike. If it `keeps_pictures`, binary values become `Binary` cells."""
+    """Converts the rows of one table to cells.
+
+    A value's text never depends on other rows, so all files of a dataset spell it alike. With
+    `keeps_pictures`, binary values become `Binary` cells.
+    """
 
     def __init__(self, schema: Any, *, keeps_pictures: bool = False) -> None:
         features = _features(schema)
@@ -50,7 +53,7 @@ class RowValues:
 
 
 def _column_converter(kind: Any, feature: Any, keeps_pictures: bool) -> _Convert:
-    """Like `_converter`, but knows that pandas stores a column of dates as timestamps."""
+    """Returns a column's converter. It omits midnight, since pandas stores dates as timestamps."""
     from pyarrow import types
 
     if types.is_timestamp(kind) and kind.tz is None:
@@ -71,8 +74,10 @@ def _features(schema: Any) -> dict[str, Any]:
 
 
 def _periods(schema: Any) -> dict[str, str]:
-    """Returns the types of the columns of months, quarters or the like, which pandas stores as
-    their distance from 1970."""
+    """Returns the pandas types of the columns that hold periods, such as months or quarters.
+
+    pandas stores a period as its distance from 1970.
+    """
     try:
         dtypes = {each["name"]: each["numpy_type"] for each in schema.pandas_metadata["columns"]}
     except (KeyError, TypeError, ValueError, RecursionError):
@@ -85,7 +90,10 @@ def _ordinal(dtype: str, number: int) -> Unformatted:
 
 
 def _converter(kind: Any, feature: Any, keeps_pictures: bool) -> _Convert:
-    """Returns the function for the values, other than null, of an Arrow type and its feature."""
+    """Returns the function that converts non-null values of the Arrow type `kind`.
+
+    `feature` is the description that `datasets` stores for the column, if any.
+    """
     from pyarrow import types
 
     match feature:
@@ -125,7 +133,7 @@ def _feature_of_items(feature: Any) -> Any:
 
 
 def _feature_of_field(feature: Any, name: str) -> Any:
-    """Older files describe a struct of lists as a list of structs."""
+    """Returns the feature of a struct's field. Older files describe it inside a list feature."""
     fields = _feature_of_items(feature)
     return fields.get(name) if isinstance(fields, dict) else None
 
@@ -143,7 +151,10 @@ def _refuse_media(_value: object) -> None:
 
 
 def _text_or_binary(value: bytes) -> str:
-    """Some programs store text in binary columns. Text has no zero byte, unlike a picture."""
+    """Decodes a binary value if it is UTF-8 without zero bytes, and otherwise keeps its bytes.
+
+    Some programs store text in binary columns. Pictures have zero bytes, and text does not.
+    """
     if 0 not in value:
         with suppress(UnicodeDecodeError):
             return value.decode()
@@ -151,7 +162,7 @@ def _text_or_binary(value: bytes) -> str:
 
 
 def _struct(fields: dict[str, _Convert], value: dict[str, Any]) -> dict[str, Any]:
-    """Drops the nulls with which Arrow fills the fields that only other rows have."""
+    """Converts a struct, without the nulls that Arrow adds for fields that only other rows have."""
     return {name: fields[name](item) for name, item in value.items() if item is not None}
 
 
@@ -160,11 +171,15 @@ def _list(convert: _Convert, items: list[Any]) -> list[Any]:
 
 
 def _shortest(precision: Callable[[float], object], number: float) -> Any:
-    """Returns 0.1 for the float32 that is nearest to it, which Python reads as 0.10000000149."""
+    """Returns the shortest decimal that identifies a number at its stored precision.
+
+    For example, the float32 nearest to 0.1 gives 0.1, where Python would read 0.10000000149.
+    """
     return _plain(float(str(precision(number))))
 
 
 def _plain(value: Any) -> Any:
+    """Converts a value to JSON's types. Bytes, decimals, dates and UUIDs become text."""
     match value:
         case dict():
             return {str(key): _plain(item) for key, item in value.items() if item is not None}

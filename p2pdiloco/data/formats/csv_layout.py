@@ -13,23 +13,23 @@ from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, NotDataError
 from p2pdiloco.data.rows import Shapes
 
 TITLE_LINES_MAX = 20
-"""The header is looked for in this many lines."""
+"""The number of lines at the start of a file in which the header is looked for."""
 
 UNNAMED = re.compile(r"unnamed_\d+")
 """The name of a column whose cell in the header is empty. It ends with the column's position."""
 
 _DELIMITERS = ",\t;|"
 _RECORD_LINES_MAX = 100
-"""The most lines of a header, or of a first row that is taken for one."""
+"""The most lines that a header may span. This also bounds a first row that is tried as a header."""
 
 _REGULAR_SHARE = 0.8
-"""So many lines of a text file must have the same number of cells for it to be a table."""
+"""The share of a text file's lines that must have the same number of cells for it to be a table."""
 
 SEP_LINE = re.compile(r'"?sep=([^"\n])"?[,;\t]*\n', re.IGNORECASE)
 """The line with which a file may declare its delimiter to Excel."""
 
 _AFTER_PUNCTUATION = re.compile(r" |\d{3}\b|$")
-"""What follows a comma in prose: a blank, the rest of a number, or the end of the line."""
+"""Matches what follows a comma in prose: a space, the rest of a number, or the end of the line."""
 _NAME = re.compile(r"[^\W\d]{1,30}([ _-][^\W\d]{1,30}){0,2}")
 
 
@@ -44,7 +44,7 @@ class CsvLayout:
     has_quoting: bool
     has_padding: bool
     num_header_lines: int = 1
-    """More than one if a name has a line break, as spreadsheets allow."""
+    """The lines that the header spans. In a spreadsheet, a column's name may have a line break."""
 
     @property
     def last_header_line(self) -> int:
@@ -52,7 +52,10 @@ class CsvLayout:
 
 
 def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout | None:
-    """Returns the layout of the table that begins with `head`, or None if it is no table."""
+    """Returns the layout of the table that begins with `head`, or None if the file is not a table.
+
+    `ending` is the file's ending. Raises NotDataError for a CSV or TSV file without known columns.
+    """
     csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
     declared = SEP_LINE.match(head)
     is_table = bool(declared) or ending in (".csv", ".tsv")
@@ -87,10 +90,10 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
 
 
 def table_delimiter(head: str) -> str | None:
-    """Returns the delimiter of a text that is a table by its form alone, with or without a header.
+    """Returns the delimiter if the text's form alone shows that it is a table, or else None.
 
-    Nearly all its lines have the same number of cells. Unless the first line has names of one
-    word, the lines must also not look like prose.
+    Nearly all lines must have the same number of cells. Unless the first line consists of one-word
+    names, the lines must also not look like prose.
     """
     for delimiter in filter(head.__contains__, "\t,;|"):
         for rows in _splittings(head, delimiter):
@@ -120,10 +123,11 @@ def filled_width(cells: list[str]) -> int:
 
 
 def header_among(rows: list[list[str]], after_gaps: Iterable[int]) -> int:
-    """Returns the index of the first row that is as wide as most. Those above it are titles.
+    """Returns the index of the header: usually the first row that is as wide as most rows.
 
-    Notes may be as wide as the table. An empty line then parts them from a row of names, so the
-    caller tells the indexes of the rows that follow one.
+    The rows above it are titles. Notes above the table may be as wide as the table, and an empty
+    line then separates them from the header. `after_gaps` therefore gives the indexes of the rows
+    that follow an empty line.
     """
     widths = [filled_width(row) for row in rows]
     counts = Counter(filter(None, widths))
@@ -137,7 +141,8 @@ def header_among(rows: list[list[str]], after_gaps: Iterable[int]) -> int:
 
 
 def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
-    """Yields candidate headers: lines with known columns and more cells than those just above."""
+    """Yields candidate headers: lines with known columns that are wider than the lines just
+    above."""
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
         names = _names(_record(lines, index, delimiter)[0])
@@ -149,15 +154,17 @@ def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLa
 
 
 def _may_be_prose(cells: list[str], delimiter: str) -> bool:
-    """Whether the delimiters of a line could be its indentation or its punctuation."""
+    """Returns whether the delimiters in a line could be its indentation or its punctuation."""
     if not cells[0].strip() or filled_width(cells) < 2:
         return True
     return delimiter != "\t" and all(map(_AFTER_PUNCTUATION.match, cells[1:]))
 
 
 def _heads_wider_rows(names: list[str], rows: list[list[str]]) -> bool:
-    """Whether a line is a header whose last cells are empty. The next one is then a row like the
-    others, and shares a value with one of them."""
+    """Returns whether `names` is a header that only looks narrow because its last cells are empty.
+
+    The evidence is that the first of `rows` is data, since it shares a value with a later row.
+    """
     first, *below = rows
     if filled_width(names) < 2 or len(names) < filled_width(first) or first in below:
         return False
@@ -165,7 +172,11 @@ def _heads_wider_rows(names: list[str], rows: list[list[str]]) -> bool:
 
 
 def _heads_classes(rows: list[list[str]], width: int) -> bool:
-    """Whether the first row has short names, and one stands above a few classes unlike itself."""
+    """Returns whether the first row looks like the header of a table with a column of classes.
+
+    Its cells must be short names that do not recur below, and in some column every value must
+    repeat.
+    """
     names, *below = (row[:width] for row in rows if filled_width(row) >= width or row is rows[0])
     if len(names) < width or not all(_NAME.fullmatch(name.strip()) for name in names):
         return False
@@ -176,7 +187,7 @@ def _heads_classes(rows: list[list[str]], width: int) -> bool:
 
 
 def _heads_a_table(layout: CsvLayout, lines: list[str], shapes: Shapes) -> bool:
-    """Whether a line of a text file that has known columns is a header, and not a sentence."""
+    """Returns whether a text file's line with known column names is a header and not a sentence."""
     if layout.delimiter == "|":
         return False
     if not shapes.named and any(name.count("_") > 2 for name in layout.names):
@@ -188,7 +199,10 @@ def _heads_a_table(layout: CsvLayout, lines: list[str], shapes: Shapes) -> bool:
 
 
 def _positional_layout(lines: list[str], delimiters: str, num_above: int) -> CsvLayout:
-    """Takes the delimiter that cuts most rows into the same number of cells."""
+    """Returns the layout of a table without a header.
+
+    It chooses the delimiter that splits the most rows into the same number of cells.
+    """
     text = "\n".join(lines)
     best = (0, delimiters[0], 1)
     for delimiter in delimiters:
@@ -204,7 +218,10 @@ def _positional_layout(lines: list[str], delimiters: str, num_above: int) -> Csv
 
 
 def _likeliest_layout(lines: list[str], delimiters: str) -> CsvLayout:
-    """Without known names, takes the delimiter that cuts most rows as it cuts the header."""
+    """Returns the layout of a table whose header has no known names.
+
+    It chooses the delimiter that splits the most rows into as many cells as the header.
+    """
     found = []
     for delimiter in delimiters:
         plain = ("" if line.startswith("# ") else line for line in lines)
@@ -219,6 +236,7 @@ def _likeliest_layout(lines: list[str], delimiters: str) -> CsvLayout:
 
 
 def _layout(lines: list[str], index: int, delimiter: str) -> CsvLayout:
+    """Returns the layout of a table whose header begins at `lines[index]`."""
     has_quoting = delimiter != "\t" or not (lines[index] and _has_literal_quotes(lines[index:]))
     has_padding = delimiter + " " in lines[index]
     cells, num_lines = _record(lines, index, delimiter)
@@ -230,7 +248,7 @@ def _names(cells: list[str]) -> list[str]:
 
 
 def _record(lines: list[str], index: int, delimiter: str) -> tuple[list[str], int]:
-    """Returns the cells of the row that begins at a line, and the number of its lines."""
+    """Returns the cells of the row that begins at `lines[index]`, and how many lines it spans."""
     skips_blanks = delimiter != " "
     following = (f"{line}\n" for line in lines[index : index + _RECORD_LINES_MAX])
     reader = csv.reader(following, delimiter=delimiter, skipinitialspace=skips_blanks, strict=True)
@@ -242,7 +260,7 @@ def _record(lines: list[str], index: int, delimiter: str) -> tuple[list[str], in
 
 
 def _has_literal_quotes(lines: list[str]) -> bool:
-    """Whether quotes belong to the text, as in the many TSV files without quoting."""
+    """Returns whether quotes are part of the text, as in the many TSV files without quoting."""
     rows = [line.split("\t") for line in lines[:-1] or lines if line]
     if len(set(map(len, rows))) > 1:
         return False
@@ -251,7 +269,7 @@ def _has_literal_quotes(lines: list[str]) -> bool:
 
 
 def _splittings(text: str, delimiter: str) -> Iterator[list[list[str]]]:
-    """Yields the cells of the first rows. Tabs are also tried with quotes as part of the text."""
+    """Yields the first rows as lists of cells. For tabs, it also yields them without quoting."""
     readers = [csv.reader(io.StringIO(text), delimiter=delimiter)]
     if delimiter == "\t":
         readers.append(csv.reader(io.StringIO(text), delimiter=delimiter, quoting=csv.QUOTE_NONE))

@@ -30,6 +30,7 @@ _BEYOND_NAMES = (
 def csv_rows(
     chunks: Iterable[str], layout: CsvLayout, shapes: Shapes, report: DataReport, place: str
 ) -> Iterator[Row]:
+    """Yields the rows below the header, and reports the lines above it as skipped."""
     lines = split_lines(chunks, place)
     for number, line in enumerate(islice(lines, layout.last_header_line), 1):
         is_filled = line.strip(layout.delimiter + " \n") and not SEP_LINE.match(line)
@@ -46,7 +47,7 @@ def named_rows(
     report: DataReport,
     place: str,
 ) -> Iterator[Row]:
-    """Gives the cells of each row the names of the header."""
+    """Yields each row's cells under the header's names. Skips blank rows and repeated headers."""
     if twice := sorted(name for name in shapes.columns if names.count(name) > 1):
         raise UserError(f"{place}: the header has column {twice[0]} twice; rename one")
     for origin, cells in rows:
@@ -66,9 +67,12 @@ def _aligned(
     shapes: Shapes,
     report: DataReport,
 ) -> Iterator[tuple[str, list[str] | RowError]]:
-    """Refuses the rows whose cells may have slipped into other columns. Unnamed columns at the end
-    may be missing, and empty cells may be added. A row that fills such a column has a note there or
-    has slipped, so it gets a warning unless the spec uses the column."""
+    """Yields the rows, with a RowError for each whose cells may have slipped into other columns.
+
+    A row may lack unnamed columns at its end, and may have extra empty cells. A row that fills an
+    unnamed column at the end either has a note there or has slipped, so it gets a warning unless
+    the spec uses that column.
+    """
     usual = "the header has" if shapes.has_header else "most rows have"
     num_named = filled_width(names)
     used = (number for number, key in enumerate(with_unnamed(names), 1) if key in shapes.columns)
@@ -92,7 +96,8 @@ def _repeats_header(cells: list[str], names: list[str]) -> bool:
 
 
 def _by_name(cells: list[str], names: list[str], shapes: Shapes) -> dict[str, JsonValue]:
-    """Leaves out the empty cells of columns without a name, such as those beyond the header."""
+    """Returns a row's cells by name, without empty cells of unnamed columns or beyond the
+    header."""
     written = names + [""] * (len(cells) - len(names))
     keys = with_unnamed(written) if shapes.has_header else positions(len(written))
     columns = zip(written, keys, cells, strict=False)
@@ -102,7 +107,11 @@ def _by_name(cells: list[str], names: list[str], shapes: Shapes) -> dict[str, Js
 def _parsed(
     lines: Iterable[str], layout: CsvLayout, place: str
 ) -> Iterator[tuple[str, list[str] | None]]:
-    """Yields the cells of each row, or None where quotes are wrong within one line."""
+    """Yields the place and the cells of each row.
+
+    The cells are None for a one-line row with invalid quoting. If such a row spans several lines,
+    UserError is raised.
+    """
     num_characters = 0
 
     def bounded() -> Iterator[str]:

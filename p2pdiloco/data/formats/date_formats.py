@@ -11,7 +11,7 @@ _MONTHS = (
     *("October", "November", "December"),
 )
 _DAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
-"""Those of `calendar` follow the locale of the process, so members could differ in them."""
+"""The English names. Those in `calendar` follow the process's locale, so members could differ."""
 
 _UNIT_S = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
 _FIELD = re.compile(r"(am/pm|a/p|\[[hms]+\]|y+|m+|d+|h+|s+|(?<=[s\]])\.0+)", re.I)
@@ -25,7 +25,10 @@ def is_date_pattern(pattern: str) -> bool:
 
 
 def filled_date_pattern(section: Section, days: Decimal, epoch: datetime) -> str:
-    """Fills in the fields. As in Excel, seconds are rounded, and larger units are cut off."""
+    """Fills in a date pattern's fields.
+
+    As in Excel, seconds are rounded and larger units cut off.
+    """
     if days < 0 or _OF_OTHER_CALENDARS.search(section.pattern):
         raise UnsupportedFormatError(section.pattern)
     pieces = _FIELD.split(section.pattern)
@@ -45,7 +48,8 @@ def filled_date_pattern(section: Section, days: Decimal, epoch: datetime) -> str
 
 def _moment(seconds: Decimal, epoch: datetime) -> datetime:
     moment = epoch + timedelta(seconds=int(seconds))
-    # Excel counts a 29 February 1900, which its usual epoch allows for.
+    # Excel counts a 29 February 1900 that did not exist. Its usual epoch compensates for that, so
+    # earlier dates need one more day.
     return moment + timedelta(days=1) if moment < datetime(1900, 2, 28) else moment
 
 

@@ -18,15 +18,16 @@ _LEGACY = (
     *("iso8859_2", "koi8_r", "cp850", "cp866", "mac_roman"),
     *("cp932", "euc_jp", "gb18030", "big5", "cp949"),
 )
-"""Encodings that may be guessed. Rarer ones would win by chance more often than by right."""
+"""The encodings that may be guessed. A guess of a rarer one would be wrong more often than
+right."""
 
 _WESTERN_ALPHABETS = ("àâçéèêëîïôœùûü", "äöüßé", "áéíñóúüªº", "áâãàçéêíóôõúªº", "àèéìòù", "åäöæøé")
 
 
 class TextDecoder:
-    """Yields the text of one file in chunks. No byte is replaced or dropped.
+    """Decodes one file in chunks, without replacing or dropping any byte.
 
-    While a file is ASCII its encoding stays open; the first other bytes decide it.
+    As long as the file is ASCII, its encoding stays undecided. The first other bytes decide it.
     """
 
     def __init__(self, place: str, configured: str | None, report: DataReport) -> None:
@@ -36,6 +37,7 @@ class TextDecoder:
         self._line = 1
 
     def chunks(self, stream: IO[bytes]) -> Iterator[str]:
+        """Yields the text in chunks, with normalized line ends and without a byte order mark."""
         newlines = io.IncrementalNewlineDecoder(None, translate=True)
         chunk = stream.read(CHUNK_BYTES)
         self._begin(chunk)
@@ -53,7 +55,7 @@ class TextDecoder:
             chunk, is_first = following, False
 
     def _begin(self, head: bytes) -> None:
-        """Settles the encodings in which ASCII bytes are not ASCII, and refuses binary files."""
+        """Detects encodings such as UTF-16 that do not extend ASCII, and refuses binary files."""
         encoding = unicode_encoding(head)
         name = codecs.lookup(self._configured or "utf-8").name
         is_wide = name.startswith(("utf-16", "utf-32")) and (b"\0" in head or not _is_utf8(head))
@@ -71,6 +73,7 @@ class TextDecoder:
         self._decoder = codecs.getincrementaldecoder(encoding)()
 
     def _choose(self, sample: bytes) -> str:
+        """Returns UTF-8, the configured encoding or a clear guess, or else raises UserError."""
         if _is_utf8(sample):
             return "UTF-8"
         if self._configured:
@@ -122,14 +125,17 @@ def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
 
 
 def _is_utf8(sample: bytes) -> bool:
-    """Whether it is UTF-8, even if damaged: a legacy encoding would garble the intact text."""
+    """Returns whether a sample is UTF-8, even with damage.
+
+    Another encoding would garble the rest.
+    """
     valid = sample.decode(errors="ignore")
     num_invalid = len(sample) - len(valid.encode())
     return len(valid) - len(valid.encode("ascii", errors="ignore")) >= num_invalid
 
 
 def _likely_encodings(sample: bytes) -> list[str]:
-    """Returns the encodings that read the sample differently and about equally well."""
+    """Returns the likeliest legacy encodings. There are several if they fit about equally well."""
     from charset_normalizer import from_bytes
 
     lines = [line for line in sample.splitlines() if not line.isascii()][:200]

@@ -30,7 +30,8 @@ _COMPARISONS = {
     ">": operator.gt,
 }
 _ENGLISH, _GREGORIAN_MAX, _WESTERN_DIGITS_MAX = 9, 2, 1
-"""The values of the three parts of a Windows locale id that can be shown."""
+"""The language id of English, and the highest ids of a Gregorian calendar and of Western digits.
+These are the three parts of a Windows locale id."""
 
 
 class UnsupportedFormatError(ValueError):
@@ -80,6 +81,7 @@ def section_for_text(code: str) -> Section | None:
 
 @lru_cache(256)
 def _sections(code: str) -> list[Section]:
+    """Parses a format code into its sections."""
     if len(code) > CODE_CHARACTERS_MAX:
         raise UnsupportedFormatError(code)
     sections = [Section()]
@@ -111,8 +113,11 @@ def _add_literal(section: Section, text: str) -> None:
 
 
 def _is_english(locale: str) -> bool:
-    """Reads a tag such as `en-US` or an id such as `409`. The system's language counts as English.
-    Raises UnsupportedFormatError for another calendar or other digits."""
+    """Returns whether a locale, given as a tag such as `en-US` or an id such as `409`, is English.
+
+    The system's language counts as English. Raises UnsupportedFormatError for another calendar or
+    other digits.
+    """
     if "," in locale:
         raise UnsupportedFormatError(locale)
     if not re.fullmatch("[0-9A-F]+", locale, re.I):

@@ -20,7 +20,8 @@ from p2pdiloco.data.rows import Shapes
 from p2pdiloco.errors import UserError
 
 WHOLE_CHARACTERS_MAX = 1 << 20
-"""A top-level object that is larger is streamed key by key, because it may be a wrapper."""
+"""The largest top-level object that is parsed whole. A larger one is streamed key by key, because
+it may be a wrapper."""
 
 KEYS_MAX = 1000
 """The most keys of an object that is read key by key, which is slow. No row has as many."""
@@ -54,7 +55,7 @@ class JsonRows:
         self._shapes, self._split, self._report, self._place = shapes, split, report, place
 
     def from_lines(self, chunks: Iterable[str]) -> Iterator[Row]:
-        """A line that is not JSON is one bad row."""
+        """Yields the rows of JSON Lines. A line that is not valid JSON counts as one bad row."""
         for number, line in enumerate(split_lines(chunks, self._place), 1):
             if text := line.lstrip("\ufeff").strip().removesuffix(","):
                 origin = f"{self._place}, line {number}"
@@ -66,7 +67,10 @@ class JsonRows:
                     yield from ((origin, row) for row in self._unwrap(value))
 
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
-        """A syntax error ends the reading, because nothing marks where the next row begins."""
+        """Yields the rows of a JSON file.
+
+        A syntax error ends the reading, because nothing marks where the next row begins.
+        """
         cursor, number = _Cursor(chunks), 0
         try:
             for number, row in enumerate(self._rows(cursor), 1):
@@ -90,14 +94,14 @@ class JsonRows:
             cursor.take(",")
 
     def _rows_of_array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
-        """An array of chat messages is one row. In any other, each item is a row."""
+        """Yields each item of an array as a row. An array of chat messages is a single row."""
         if any(is_message(item) and not self._is_row(item) for item in cursor.peek_item()):
             yield cursor.value()
         else:
             yield from cursor.items()
 
     def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
-        """Like `_unwrap`, but streams a wrapper's lists of rows instead of loading them."""
+        """Yields rows as `_unwrap` does, but streams a wrapper's lists instead of loading them."""
         num_characters, is_wrapper = 0, False
         fields: dict[str, JsonValue] = {}
         for number, key in enumerate(cursor.members(), 1):
@@ -118,7 +122,7 @@ class JsonRows:
             self._report_unused(list(fields))
 
     def _unwrap(self, value: JsonValue) -> Iterable[JsonValue]:
-        """Returns the rows of a parsed array or wrapper. Any other value is itself the row."""
+        """Returns the rows of a parsed array or wrapper. Any other value is itself a row."""
         if isinstance(value, list) and value and self._is_row(value[0]):
             return [value] if is_message(value[0]) else value
         if not isinstance(value, dict) or self._is_row(value):
@@ -139,12 +143,14 @@ class JsonRows:
             self._report.skip(f"keys beside the list of rows ({names})", self._place)
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
+        """Returns whether a key's list holds rows, judging by the key and the list's `items`."""
         if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
             return False
         is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
         return is_table or key in ("data", "texts", *_SPLITS) or self._is_row(items[0])
 
     def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
+        """Yields the items under a key, unless the key names another split than the spec's."""
         for number, item in enumerate(items, 1):
             if key == self._split or key not in _SPLITS:
                 yield item
@@ -153,12 +159,15 @@ class JsonRows:
                 self._report.skip(f'not part of data.split "{self._split}"', place)
 
     def _is_row(self, value: JsonValue) -> bool:
-        """Whether it is an object with columns that make a row."""
+        """Returns whether a value is an object whose keys match a shape."""
         return isinstance(value, dict) and bool(self._shapes.matching(value))
 
 
 class _Cursor:
-    """A position in a stream of JSON. It walks the outer brackets; `json` parses what is inside."""
+    """A position in a stream of JSON.
+
+    It steps through the outer brackets; `json` parses the rest.
+    """
 
     def __init__(self, chunks: Iterable[str]) -> None:
         self._chunks = iter(chunks)
@@ -167,9 +176,11 @@ class _Cursor:
 
     @property
     def offset(self) -> int:
+        """The number of characters from the start of the stream to this position."""
         return self._dropped_characters + self._index
 
     def line(self, error: Exception) -> int:
+        """Returns the number of the line in which an error occurred."""
         index = error.pos if isinstance(error, json.JSONDecodeError) else self._index
         return self._dropped_lines + self._buffer.count("\n", 0, index) + 1
 
@@ -183,11 +194,13 @@ class _Cursor:
         return found.group()
 
     def take(self, character: str) -> bool:
+        """Consumes `character` if it comes next, and returns whether it did."""
         is_next = self.peek() == character
         self._index += is_next
         return is_next
 
     def fits(self, characters_max: int) -> bool:
+        """Returns whether the next value has at most this many characters, without consuming it."""
         return self._parse(characters_max) is not None
 
     def value(self) -> JsonValue:
@@ -209,7 +222,7 @@ class _Cursor:
             yield key
 
     def peek_item(self) -> list[JsonValue]:
-        """Returns [first item] of the array that comes next, or else []. It consumes nothing."""
+        """Returns a list with the first item of the next array, or else []. Nothing is consumed."""
         if not self.take("["):
             return []
         parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)

@@ -17,7 +17,8 @@ from p2pdiloco.data.formats.format_codes import (
 )
 
 SIGNIFICANT_DIGITS = 15
-"""Spreadsheets show no more, which hides the rounding errors of their arithmetic."""
+"""The digits that spreadsheets show at most, which hides the rounding errors of their
+arithmetic."""
 
 _PLACE = re.compile("([0#?])")
 _GENERAL = re.compile("general", re.I)
@@ -28,7 +29,10 @@ _FRACTION = re.compile(r"(.*?)([0#?]+)/([1-9]\d*|[0#?]+)(.*)", re.S)
 
 
 def formatted_number(value: float, code: str, epoch: datetime) -> str:
-    """Returns the text of a cell. Dates count from `epoch`. Raises UnsupportedFormatError."""
+    """Returns the text of a number in the format `code`, or raises UnsupportedFormatError.
+
+    Dates are counted in days from `epoch`.
+    """
     if code == "General":  # Most cells have no format, and this is several times as fast.
         return general_number(value)
     number = _decimal(value)
@@ -45,7 +49,7 @@ def formatted_number(value: float, code: str, epoch: datetime) -> str:
 
 
 def formatted_text(text: str, code: str) -> str:
-    """Returns the text with what its format puts around it. Raises UnsupportedFormatError."""
+    """Returns the text with any literals that its format adds, or raises UnsupportedFormatError."""
     if (section := section_for_text(code)) is None:
         return text
     return section.with_literals(section.pattern).replace("@", text)
@@ -83,16 +87,17 @@ def _filled(pattern: str, number: Decimal) -> str:
 
 
 def _fixed(pattern: str, number: Decimal, *, is_grouped: bool = False) -> str:
+    """Fills a pattern of fixed-point notation, such as `0.00`."""
     before, point, after = pattern.partition(".")
     whole, _, decimals = f"{number:.{len(_PLACE.findall(after))}f}".partition(".")
     after = _decimals(after, decimals)
     if decimals and not re.search(r"\d", after):
-        point = ""  # Only Excel leaves it standing without decimals, as in "42.".
+        point = ""  # Only Excel keeps a point without decimals, as in "42.".
     return _whole(before, whole, is_grouped=is_grouped) + point + after
 
 
 def _whole(pattern: str, digits: str, *, is_grouped: bool = False) -> str:
-    """Fills the places from the right. The first place takes all the digits that are left."""
+    """Fills the places before the point, from the right. The first takes all remaining digits."""
     pieces = _PLACE.split(pattern if _PLACE.search(pattern) else pattern + "#")
     num_required = len("".join(pieces[1::2]).lstrip("#?"))
     left = list(digits.lstrip("0").zfill(num_required))
@@ -106,19 +111,20 @@ def _whole(pattern: str, digits: str, *, is_grouped: bool = False) -> str:
 
 
 def _decimals(pattern: str, digits: str) -> str:
-    """Fills the places from the left. Zeros at the end stay only where the pattern has a 0."""
+    """Fills the places after the point. Trailing zeros stay only where the pattern has a 0."""
     num_required = len("".join(_PLACE.findall(pattern)).rstrip("#?"))
     shown = iter(digits.rstrip("0").ljust(num_required, "0"))
     return _PLACE.sub(lambda _: next(shown, ""), pattern)
 
 
 def _scientific(parts: re.Match[str], number: Decimal) -> str:
+    """Fills a pattern of scientific notation, such as `0.00E+00`."""
     mantissa, letter, plus, exponent_pattern = parts.groups()
     before, _, after = mantissa.partition(".")
     num_whole = len(_PLACE.findall(before))
 
     def exponent_of(value: Decimal) -> int:
-        if "#" in before:  # Engineering notation has multiples of the number of places.
+        if "#" in before:  # Engineering notation: the exponent is a multiple of `num_whole`.
             return value.adjusted() // num_whole * num_whole
         return value.adjusted() - num_whole + 1 if value else 0
 
@@ -131,6 +137,7 @@ def _scientific(parts: re.Match[str], number: Decimal) -> str:
 
 
 def _fraction(parts: re.Match[str], number: Decimal) -> str:
+    """Fills the pattern of a fraction, such as `# ?/?` or `?/16`."""
     before, _, divisor, after = parts.groups()
     if divisor[0] in "0#?":
         nearest = Fraction(number).limit_denominator(10 ** len(divisor) - 1)

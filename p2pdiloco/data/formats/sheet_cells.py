@@ -32,7 +32,8 @@ _BUILT_IN_CODES = {
     44: '"$"#,##0.00;"$"(#,##0.00);"$"-',
     47: "mm:ss.0",
 }
-"""By id, the formats that follow the reader's region, and two that openpyxl has wrong."""
+"""Our codes for some built-in formats, by id: those that depend on the viewer's region, and two
+that openpyxl has wrong."""
 
 _MERGED_RANGE = re.compile(rb"""<(?:\w+:)?mergeCell\s+ref=["']([A-Z]+\d+:[A-Z]+\d+)["']""")
 _ASKS_FOR_RESULTS = re.compile(rb"""fullCalcOnLoad=["'](1|true)""")
@@ -41,6 +42,8 @@ _ESCAPED_CONTROL = re.compile("_x(00[01][0-9A-Fa-f])_")
 
 @dataclass(frozen=True, slots=True)
 class MergedCell:
+    """A range of cells that the sheet shows as one."""
+
     columns: range
     """Indexes into the cells of a row."""
     rows: range
@@ -49,23 +52,26 @@ class MergedCell:
 
 @dataclass(frozen=True, slots=True)
 class SheetRow:
+    """One row of a sheet, with the merged cells that cover parts of it."""
+
     number: int
     cells: list[str]
-    """What the row itself holds. A merged cell is only in its first row and column."""
+    """The texts that the row itself holds. A merged cell's text is only in its first row and
+    column."""
     merged: list[MergedCell]
-    """Those with a text that reach into this row."""
+    """The merged cells that have a text and reach into this row."""
     is_hidden: bool
 
     @property
     def lacks_results(self) -> bool:
+        """Whether the row has a formula whose result was not saved."""
         return any(cell is _NO_RESULT for cell in self.cells)
 
     def filled(self, width: int, without: Container[int] = ()) -> list[str]:
-        """Returns `width` cells or more, and repeats the merged cells from above in them, unless
-        their column is among `without`.
+        """Returns at least `width` cells, in which merged cells from rows above repeat their text.
 
-        A merged cell is not repeated in its other columns, where a heading would become its own
-        answer.
+        Merged cells that begin in a column of `without` are not repeated. Nor is a merged cell
+        repeated in its other columns, where a heading would become its own answer.
         """
         cells = self.cells + [""] * (width - len(self.cells))
         for each in self.merged:
@@ -92,7 +98,7 @@ def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
                 and not merged.hides(number, column)
             }
             cells = [own.get(column, "") for column in range(max(own, default=-1) + 1)]
-            # Gaps and repeated strings take no room in the file.
+            # Empty cells and repeated strings take no room in the file, so count them here.
             all_texts = [*cells, *(each.text for each in reaching)]
             size.add(LINE_BYTES + 8 * len(all_texts) + sum(map(len, all_texts)))
             is_hidden = parser.row_dimensions.pop(str(number), {}).get("hidden") in ("1", "true")
@@ -101,8 +107,11 @@ def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
 
 
 class _Parser(WorkSheetParser):  # type: ignore[misc]
-    """Gives each cell its text as its value. openpyxl's own rows do not tell a formula without a
-    result from an empty cell."""
+    """A parser that sets each cell's value to the text that the sheet shows.
+
+    openpyxl's own rows cannot be used, since they do not tell a formula without a result from an
+    empty cell.
+    """
 
     def __init__(self, source: IO[bytes], sheet: Any) -> None:
         super().__init__(source, sheet._shared_strings, data_only=True, epoch=sheet.parent.epoch)
@@ -149,16 +158,18 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
 
 
 class _MergedCells:
-    """Follows the merged cells of a sheet from row to row, in a time that their width does not
-    change."""
+    """Tracks the merged cells of a sheet from row to row, at a cost independent of their width."""
 
     def __init__(self, source: IO[bytes]) -> None:
         self._coming = sorted(_merged_ranges(source), key=lambda each: -each.rows.start)
         self._open: list[MergedCell] = []
-        """Those in the current row, from left to right."""
+        """The merged cells that reach into the current row, from left to right."""
 
     def move_to(self, number: int, texts: dict[int, str]) -> list[MergedCell]:
-        """Returns the merged cells of a later row. Those that begin in it take their `texts`."""
+        """Advances to row `number`, and returns the merged cells that reach into it.
+
+        Those that begin in this row take their text from `texts`.
+        """
         reaching = {each.columns.start: each for each in self._open if number in each.rows}
         while self._coming and self._coming[-1].rows.start <= number:
             merged = self._coming.pop()
@@ -169,7 +180,8 @@ class _MergedCells:
         return self._open
 
     def hides(self, number: int, column: int) -> bool:
-        """Whether a cell of the current row lies under a merged cell that begins elsewhere."""
+        """Returns whether a cell of the current row lies under a merged cell that begins
+        elsewhere."""
         index = bisect_right(self._open, column, key=lambda each: each.columns.start)
         if not index:
             return False
@@ -179,8 +191,11 @@ class _MergedCells:
 
 
 def _merged_ranges(source: IO[bytes]) -> Iterator[MergedCell]:
-    """Searches the sheet's XML, which lists the ranges after its rows. Parsing it twice would take
-    minutes for a large sheet, of which often only the start is wanted."""
+    """Yields the merged ranges, which it finds in the sheet's XML with a regular expression.
+
+    The XML lists the ranges after the rows. Parsing all of it would take minutes for a large sheet,
+    of which often only the start is needed.
+    """
     rest = b""
     while chunk := source.read(CHUNK_BYTES):
         whole_tags, _, rest = (rest[-CHUNK_BYTES:] + chunk).rpartition(b">")
@@ -198,6 +213,7 @@ def _format_code(sheet: Any, style_id: int) -> str:
 
 
 def _shown_text(stored: str, code: str) -> str:
+    """Returns a text cell as the sheet shows it, with escapes resolved and its format applied."""
     text = _ESCAPED_CONTROL.sub(lambda found: chr(int(found[1], 16)), stored)
     text = re.sub("\r+\n?", "\n", text)
     try:

@@ -13,23 +13,27 @@ if TYPE_CHECKING:  # It imports openpyxl.
     from p2pdiloco.data.formats.sheet_cells import SheetRow
 
 HEADER_ROWS_MAX = 3
-"""A cell that is merged over more rows is a value, and not a name."""
+"""The most rows in a header. A cell that is merged over more rows is a value, not a name."""
 
 NOTES_PER_COLUMN_MAX = 2
-"""A column with more merged cells at the start of a sheet belongs to the table."""
+"""The most merged cells that a column of notes has at the start of a sheet. A column with more
+belongs to the table."""
 
 SUBHEADING_CHARACTERS_MAX = 60
-"""A longer text below a merged heading is taken for data."""
+"""The longest column name below a merged heading. A longer text is taken for data."""
 
 
 @dataclass(frozen=True, slots=True)
 class SheetLayout:
+    """Where a sheet's header is, and what it says."""
+
     header: range
-    """The indexes of the header's rows among the filled ones. The data begins at its end."""
+    """The indexes of the header's rows among the rows that are not empty. The data begins after
+    them."""
     titles: list[str]
     """What the header says above each column, which may be nothing."""
     notes: frozenset[int] = frozenset()
-    """The columns whose merged cells are notes, and no values of their rows."""
+    """The columns whose merged cells are notes rather than values of their rows."""
 
     @property
     def names(self) -> list[str]:
@@ -75,7 +79,7 @@ def _note_columns(head: list["SheetRow"]) -> frozenset[int]:
 def _header_at(
     head: list["SheetRow"], start: int, width: int, notes: frozenset[int]
 ) -> SheetLayout:
-    """Returns the header that begins in a row. Its merged cells may tie the next rows to it.
+    """Returns the header that begins at row `start`. Merged cells may extend it to the next rows.
 
     Below a heading that groups several columns, the lower row has the names.
     """
@@ -101,7 +105,7 @@ def _header_at(
 
 
 def _header_of_one_row(head: list["SheetRow"], index: int, width: int) -> SheetLayout:
-    """Returns a row as the whole header. A heading of several columns names none of them."""
+    """Returns one row as the whole header. A heading that spans several columns names none."""
     row = head[index]
     headings = {each.columns.start for each in row.merged if len(each.columns) > 1}
     titles = ["" if column in headings else cell for column, cell in enumerate(row.filled(width))]
@@ -109,7 +113,7 @@ def _header_of_one_row(head: list["SheetRow"], index: int, width: int) -> SheetL
 
 
 def _has_names(row: "SheetRow", below: list["SheetRow"]) -> bool:
-    """Whether all its cells are short texts that their columns do not have again."""
+    """Returns whether all of a row's cells are short texts that do not recur in their columns."""
     values = {pair for each in below for pair in enumerate(each.cells)}
     return not any(
         isinstance(cell, Formatted)

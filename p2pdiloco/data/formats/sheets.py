@@ -80,6 +80,7 @@ def _origin(place: str, row: "SheetRow") -> str:
 def _filled_rows(
     sheet: Any, place: str, report: DataReport, size: UnpackedSize
 ) -> Iterator["SheetRow"]:
+    """Yields the rows that have content, and warns of hidden rows and formulas without results."""
     from p2pdiloco.data.formats.sheet_cells import sheet_rows  # It imports openpyxl.
 
     rows = sheet_rows(sheet, size)
@@ -99,8 +100,9 @@ def _filled_rows(
 
 @contextmanager
 def _parsing(place: str) -> Iterator[None]:
+    """Silences openpyxl's warnings, and reports any error in parsing as a damaged file."""
     try:
-        with warnings.catch_warnings(action="ignore"):  # of styles and the like that it drops
+        with warnings.catch_warnings(action="ignore"):  # They concern styles and the like.
             yield
     except UserError:
         raise

@@ -22,19 +22,20 @@ from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import by_products
 
 UNPACKED_RATIO_MAX = 200
-"""Real text packs to a third, and repetitive tables to a fiftieth."""
+"""The most that a file may expand when it is unpacked. Real text packs to a third, and repetitive
+tables to a fiftieth."""
 
 UNPACKED_BYTES_FREE = 1 << 28
-"""Up to this size, any ratio is accepted."""
+"""The unpacked size up to which any ratio is accepted."""
 
 LAYERS_MAX = 4
-"""A compressed file in a compressed tar archive has three."""
+"""The most nested layers of packing. A compressed file in a compressed tar archive has three."""
 
 MEMBER_BYTES = 2048
 """The size added for each file of an archive, so that their number is bounded too."""
 
 LINE_BYTES = 64
-"""Text counts as at least this much for each line, since a short line takes as long to parse."""
+"""The least size that a line of text counts as, since parsing has a fixed cost for each line."""
 
 COMPRESSIONS = ("gzip", "bzip2", "xz", "zstd")
 _FORMATS = {
@@ -60,7 +61,7 @@ _UNSUPPORTED = {
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
 Member = tuple[str, int, IO[bytes] | str]
-"""A name and size in an archive, with its content or with the cause for which it is skipped."""
+"""A file in an archive: its name, its size, and its content or the reason why it is skipped."""
 
 
 class UnpackedSize:
@@ -71,14 +72,19 @@ class UnpackedSize:
         self._num_read = self._num_unpacked = self._num_declared = 0
 
     def note_read(self, num_bytes: int) -> None:
+        """Counts packed bytes that have been read from the file."""
         self._num_read = min(self._packed_bytes, self._num_read + num_bytes)
 
     def add(self, num_bytes: int) -> None:
-        """Counts unpacked bytes against those read so far, which no padding at the end raises."""
+        """Counts unpacked bytes, and checks them against the packed bytes that were read so far.
+
+        Padding at the end of the file therefore cannot raise the limit.
+        """
         self._num_unpacked += num_bytes
         self._require_ratio(self._num_unpacked, self._num_read)
 
     def add_content(self, content: bytes) -> None:
+        """Counts unpacked content, as at least `LINE_BYTES` for each of its lines."""
         num_lines = max(content.count(b"\n"), content.count(b"\r"))
         self.add(max(len(content), LINE_BYTES * num_lines))
 
@@ -96,7 +102,10 @@ class UnpackedSize:
 
 
 def binary_format(head: bytes, place: str) -> str | None:
-    """Returns the name of a supported binary format, or None for what may be text."""
+    """Returns the name of a supported binary format, or None for a file that may be text.
+
+    Raises UserError for a known format that is not supported.
+    """
     if head.startswith(b"version https://git-lfs.github.com/spec/"):
         raise UserError(f"{place}: a Git LFS pointer, not the data itself; run `git lfs pull`")
     for cause, pattern in _UNSUPPORTED.items():
@@ -122,7 +131,7 @@ def decompressed(stream: IO[bytes], compression: str) -> IO[bytes]:
 
 @contextmanager
 def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
-    """Gives the stream itself, or else a copy of it in an unnamed temporary file."""
+    """Yields the stream if it can seek, or else a copy of it in an unnamed temporary file."""
     if stream.seekable():
         yield stream
         return
@@ -133,7 +142,7 @@ def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
 
 
 def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
-    """Whether a zip archive is an Excel workbook. If so, its size is checked."""
+    """Returns whether a zip archive is an Excel workbook, and if so checks its unpacked size."""
     with suppress(*_DAMAGE, ValueError, NotImplementedError), zipfile.ZipFile(file) as archive:
         entries = archive.infolist()
         if "xl/workbook.xml" in archive.namelist() and all(map(_is_bounded, entries)):
@@ -146,7 +155,7 @@ def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
 def members(
     file: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
 ) -> Iterator[Member]:
-    """Yields the files of an archive in the order of their names. No name becomes a path."""
+    """Yields the files of an archive in the order of their names. Nothing is extracted to disk."""
     try:
         if kind == "zip":
             yield from _zip_members(file, place, size, split)
@@ -187,7 +196,7 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
 
 
 def _is_bounded(entry: zipfile.ZipInfo) -> bool:
-    """For the other methods, zipfile does not bound what one read unpacks."""
+    """Returns whether zipfile bounds what one read unpacks, which depends on the compression."""
     return entry.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 
 
@@ -206,7 +215,7 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
 
 
 def _excluded(names: list[str], split: str) -> dict[str, str]:
-    """Applies the rules for folders to the names in an archive."""
+    """Returns the files of an archive to skip, with the causes. The rules are those for folders."""
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
     peers = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
     metadata = exclusions.metadata_names(path.name for path in paths.values())
@@ -227,6 +236,8 @@ def _excluded(names: list[str], split: str) -> dict[str, str]:
 
 
 class _Metered(io.RawIOBase):
+    """A raw stream that passes all it reads to `count`, and turns read errors into UserError."""
+
     def __init__(
         self, stream: IO[bytes], place: str, count: Callable[[bytes], None], can_seek: bool
     ) -> None:

@@ -1,7 +1,7 @@
 """Decodes an image file to upright 8-bit RGB, or says why it cannot be used.
 
-The content decides the format. For an opaque 8-bit image the pixels are those that transformers'
-`pipeline` reads.
+The format is detected from the content. An opaque 8-bit image gets the same pixels as in
+transformers' `pipeline`.
 """
 
 import io
@@ -19,10 +19,11 @@ PIXELS_MAX = 89_478_485
 """Pillow's limit against decompression bombs. Such an image takes about 1 GB to scale down."""
 
 ASPECT_RATIO_MAX = 100
-"""Many image processors scale the shorter side, which would make a thin strip enormous."""
+"""The largest ratio of an image's longer side to its shorter side. Many image processors scale the
+shorter side, which would make a thin strip enormous."""
 
 FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "BMP", "GIF", "PPM", "JPEG2000")
-"""Some of Pillow's other formats start programs, or take any bytes for an image."""
+"""The formats that are decoded. Some of Pillow's others start programs, or accept any bytes."""
 
 NOT_AN_IMAGE = "not an image"
 _DAMAGED = "a damaged or truncated image"
@@ -34,19 +35,21 @@ _DEEP = "images of more than 8 bits are scaled to 8; do the same before you call
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
+    """A decoded RGB image, and the format of its file."""
+
     image: Image.Image
     format: str
     caveat: str | None
-    """Set if `pipeline` would read the file differently."""
+    """A warning if transformers' `pipeline` would read the file differently, or else None."""
 
 
 def decode_image(
     content: Path | bytes, name: str = "", *, side_needed: int | None = None
 ) -> Decoded:
-    """Raises RowError with the cause. Of an animation, the first frame is taken.
+    """Decodes an image, or the first frame of an animation. Raises RowError with the cause.
 
     With `side_needed`, a large JPEG may be decoded at a fraction of its size, which is much faster.
-    Its longest side then still has at least so many pixels.
+    Its longest side then still has at least `side_needed` pixels.
     """
     try:
         file = content.open("rb") if isinstance(content, Path) else io.BytesIO(content)
@@ -95,6 +98,7 @@ def _in_8_bits(image: Image.Image) -> Image.Image:
 
 
 def _why_unknown(file: IO[bytes], name: str) -> str:
+    """Returns the likeliest reason why Pillow did not recognize a file."""
     file.seek(0)
     head = file.read(64)
     if head[4:8] == b"ftyp" and head[8:12] in _HEIC_BRANDS:

@@ -28,10 +28,12 @@ GLANCE_FILES = 200
 """The number of files in each named folder from whose endings its content is guessed."""
 
 IMAGES_SHARE_MIN = 0.6
-"""More than half, so that texts with one picture each are not taken for a folder of images."""
+"""The share of images above which files count as a set of images. It is more than half, so that
+texts with one picture each do not count."""
 
 WRAPPERS_MAX = 3
-"""Folders that hold nothing but one other folder, as unpacked archives leave them."""
+"""The most nested wrappers that are skipped. A wrapper is a folder that holds only one other
+folder, as unpacking an archive often leaves."""
 
 _ENDINGS = frozenset(
     {".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"}
@@ -54,8 +56,11 @@ class _ClassFolder:
 
 
 def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[str]) -> ImageSource:
-    """Finds the images. Each path is a folder of classes or of splits, or one class or split. A
-    folder with the name of a `known` class is never taken for anything else."""
+    """Finds the images under `paths`, and their classes.
+
+    Each path is a folder of classes, a folder of splits, a single class or a single split. A folder
+    with the name of a `known` class is never taken for anything else.
+    """
     search = Search(report, "train")
     folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
@@ -75,7 +80,8 @@ def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[s
 
 
 def expand(patterns: Sequence[str], base: Path) -> list[Path]:
-    """The files and folders that the paths and glob patterns name, without what is in them."""
+    """Returns the files and folders that the patterns name, without listing the folders'
+    contents."""
     paths = []
     for pattern in patterns:
         named = locate(pattern, base)
@@ -90,7 +96,10 @@ def expand(patterns: Sequence[str], base: Path) -> list[Path]:
 
 
 def glance(paths: Sequence[Path]) -> Counter[str]:
-    """Counts the lower-case endings of the first visible files. Those of images count as ""."""
+    """Counts the lower-case endings of the first visible files.
+
+    Images count under the empty string.
+    """
     search = Search(DataReport(), "train")
     files = (
         file
@@ -101,13 +110,16 @@ def glance(paths: Sequence[Path]) -> Counter[str]:
 
 
 def has_metadata(path: Path) -> bool:
-    """Whether a table beside the images names their classes, as `datasets` defines it."""
+    """Returns whether a metadata table beside the images names their classes, as in `datasets`."""
     folders = (folder for folder in (path, path / "train") if not _content(folder)[1])
     return any((f / f"metadata.{ending}").is_file() for f in folders for ending in ("csv", "jsonl"))
 
 
 def look_like_images(patterns: Sequence[str], base: Path) -> bool:
-    """Whether the first files are nearly all named like images. False if there are none."""
+    """Returns whether most of the first files are named like images.
+
+    False if there are no files.
+    """
     try:
         endings = glance(expand(patterns, base))
     except UserError:
@@ -140,6 +152,7 @@ class _FolderLayout:
         self._search, self._report, self._known = search, report, known
 
     def class_folders(self, paths: Sequence[Path]) -> list[_ClassFolder]:
+        """Returns the class folders among and below `paths`, each with its split."""
         folders = self._folders_among(paths)
         if self._are_splits(folders):
             return self._in_splits(folders)
@@ -154,12 +167,14 @@ class _FolderLayout:
         return found
 
     def _in_root(self, root: Path) -> list[_ClassFolder]:
+        """Returns the class folders inside a folder of classes or of splits."""
         folders = self._unwrapped(root)
         if self._are_splits(folders):
             return self._in_splits(folders)
         return [_ClassFolder(folder, "train") for folder in folders]
 
     def _unwrapped(self, root: Path) -> list[Path]:
+        """Returns the subfolders of `root`, after descending through any wrapper folders."""
         folders = self._subfolders(root)
         for _ in range(WRAPPERS_MAX):
             if len(folders) == 1 and self._holds_only_folders(folders[0]):
@@ -167,6 +182,8 @@ class _FolderLayout:
         return folders
 
     def _are_splits(self, folders: Sequence[Path]) -> bool:
+        """Returns whether sibling folders are splits, such as `train` and `val`, and not
+        classes."""
         splits = [folder for folder in folders if _split(folder.name)]
         training = next((f for f in splits if _split(f.name) in TRAINING_SPLITS), None)
         if training is None or len(splits) < 2:
@@ -183,8 +200,10 @@ class _FolderLayout:
         return not is_known and (are_alike or len(splits) == len(folders))
 
     def _in_splits(self, folders: Sequence[Path]) -> list[_ClassFolder]:
-        """Returns the class folders of the splits. Beside `train`, one such as `train_masks` is no
-        split."""
+        """Returns the class folders inside the folders of the splits.
+
+        If there is a folder `train`, a sibling such as `train_masks` does not count as a split.
+        """
         found: list[_ClassFolder] = []
         names = {folder.name.lower() for folder in folders}
         for folder in folders:
@@ -225,7 +244,7 @@ def _split(name: str) -> str | None:
 def _warn_of_doubtful_classes(
     folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
 ) -> None:
-    """Names class folders that look like splits, or like folders of classes."""
+    """Warns of class folders that look like splits, or like folders of classes."""
     inner = {f: _inner_names(f.path) for f in folders if f.split in TRAINING_SPLITS}
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
@@ -250,7 +269,7 @@ def _warn_of_doubtful_classes(
 
 
 def _inner_names(folder: Path) -> set[str]:
-    """The first names of the visible folders in a folder, or in the only folder that it holds."""
+    """Returns the first names of a folder's visible subfolders, looking through wrapper folders."""
     names: list[str] = []
     for _ in range(1 + WRAPPERS_MAX):
         try:
@@ -266,7 +285,7 @@ def _inner_names(folder: Path) -> set[str]:
 
 
 def _content(folder: Path) -> tuple[bool, bool]:
-    """Whether there are visible images directly in the folder, and whether there are folders."""
+    """Returns whether a folder directly holds visible images, and whether it holds folders."""
     has_images = has_folders = False
     try:
         with os.scandir(folder) as entries:

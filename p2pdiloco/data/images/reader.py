@@ -27,13 +27,14 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 DECODING_THREADS_MAX = 4
-"""Each holds a whole photo, and Pillow lets them run at the same time."""
+"""The most threads that decode images. Each holds a whole photo, and Pillow lets them run in
+parallel."""
 
 CHUNK_IMAGES = 32
-"""Images that are decoded before any is handed on."""
+"""The number of images that are decoded together before they are yielded."""
 
 SIZE_SAMPLE_IMAGES = 32
-"""The first so many images stand for the size of all."""
+"""The number of images from which the usual size of all is estimated."""
 
 Resize = Callable[[Image.Image], Pixels]
 
@@ -50,9 +51,11 @@ class PreparedImage:
 
 @dataclass(frozen=True, slots=True)
 class _Outcome:
+    """The result of preparing one image in a worker thread."""
+
     png: bytes | None
     remark: str | None
-    """Why there is no PNG, or else a caveat."""
+    """The reason why there is no PNG, or else a warning about the image, if any."""
     format: str = ""
 
 
@@ -93,7 +96,7 @@ def prepare_images(
     done_bytes = 0
     with ThreadPoolExecutor(min(DECODING_THREADS_MAX, os.cpu_count() or 1)) as threads:
         while chunk := list(islice(source.records, CHUNK_IMAGES)):
-            with warnings.catch_warnings(action="ignore"):  # of odd metadata, file by file
+            with warnings.catch_warnings(action="ignore"):  # Pillow warns of odd metadata.
                 outcomes = list(threads.map(partial(_prepare, resize), chunk))
             for record, outcome in zip(chunk, outcomes, strict=True):
                 if outcome.png is None:
@@ -109,7 +112,7 @@ def prepare_images(
 
 
 def usual_side(data: DataSpec, base: Path) -> int:
-    """The median of the longer sides of the first images, in pixels."""
+    """Returns the median length of the longer side of the first images, in pixels."""
     report, sides = DataReport(), []
     for record in open_images(data, base, report, data.classes).records:
         try:
@@ -125,7 +128,7 @@ def usual_side(data: DataSpec, base: Path) -> int:
 
 
 def no_images(names: Sequence[str], report: DataReport) -> UserError:
-    """The error for data in which nothing could be used."""
+    """Returns the error for data in which no image could be used."""
     return UserError(
         f"{shown(', '.join(names))}: there is no image to train on; expected {LAYOUT}"
         f"{skipped_lines(report)}"

@@ -1,9 +1,7 @@
-"""Writes images as one held-out shard and many training shards.
+"""Writes images as one held-out shard and many training shards, each a sample of all classes.
 
-Each training shard samples all classes.
-
-The file is that of `shards.py`. Its header has the height and the width, and a row is the index of
-the class as a little-endian uint32, then a PNG.
+The file format is that of `data/shards.py`. The header holds the height and the width. A row is the
+index of the class as a little-endian uint32, followed by a PNG.
 """
 
 import io
@@ -30,19 +28,22 @@ from p2pdiloco.spec import CLASSES_MAX, IMAGE_SIZE_MAX
 from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
 
 SHARD_BYTES = 1 << 23
-"""A node needs one shard for its first step. This is about 100 photos of 224 pixels."""
+"""The intended size of a shard, about 100 photos of 224 pixels. A node needs one shard for its
+first step."""
 
 DATA_BYTES_MAX = SHARDS_MAX << 27
-"""Keeps a shard, which is assembled in memory, within about 128 MB."""
+"""The most bytes of scaled images. This keeps a shard, which is assembled in memory, within about
+128 MB."""
 
 HELD_OUT_SHARE = 0.1
 HELD_OUT_IMAGES_MAX = 1024
 HELD_OUT_BYTES_MAX = 1 << 24
-"""Every node downloads the held-out images. One of each class is held out beyond these limits."""
+"""The limits on the held-out images, which every node downloads. One image of each class is held
+out even if that exceeds them."""
 
 _LABEL = struct.Struct("<I")
 _HELD_OUT_FLAG = 1 << 31
-"""In the spool, this bit of the label marks an image that the data itself sets aside."""
+"""In the spool, this bit of the label marks an image that the dataset itself holds out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +83,7 @@ class ImageShard(ShardFile[ImageExample]):
 
 
 class ImageStream(RowStream[ImageExample]):
-    """A node's order of images."""
+    """A node's stream of images from the shards that it holds."""
 
     shard_type = ImageShard
 
@@ -96,7 +97,7 @@ class Classes:
     """Whether `names` are the model's outputs, and no other class may occur. Otherwise the outputs
     are the classes that have images to train on."""
     reorder: Callable[[list[str]], list[str]] = list
-    """May put the classes that were found in another order."""
+    """A function that may reorder the classes that were found."""
 
 
 def write_image_shards(
@@ -132,6 +133,7 @@ class _Census:
         """The number of rows of each label in the spool."""
 
     def rows(self, images: Iterable[PreparedImage]) -> Iterator[bytes]:
+        """Yields each image as a row for the spool, and counts it."""
         num_bytes = 0
         for image in images:
             label = self._number_of(image) | (_HELD_OUT_FLAG if image.is_held_out else 0)
@@ -143,7 +145,7 @@ class _Census:
             yield _LABEL.pack(label) + image.png
 
     def outputs(self, report: DataReport) -> list[str]:
-        """The classes of the model. Raises UserError if there is too little to learn from."""
+        """Returns the classes of the model's outputs. Raises UserError if too few have images."""
         given = self._classes
         every = [*given.names, *in_order(self.numbers.keys() - set(given.names))]
         found = [name for name in every if self.counts[self.numbers[name]]]
@@ -163,8 +165,10 @@ class _Census:
         return every if given.are_fixed else given.reorder(found)
 
     def quotas(self, names: Sequence[str], spool: Spool, report: DataReport) -> dict[int, int]:
-        """Returns the number of held-out rows of each label. A class that the data has not set any
-        aside of gives up some of its training images."""
+        """Returns how many rows of each label to hold out.
+
+        If the dataset itself holds out no image of a class, some of its training images are taken.
+        """
         room = min(HELD_OUT_IMAGES_MAX, HELD_OUT_BYTES_MAX * spool.num_rows // spool.num_bytes)
         wanted: dict[int, float] = {}
         for name in names:
@@ -198,8 +202,11 @@ class _Census:
 
 
 def _hold_out(spool: Spool, quotas: Mapping[int, int]) -> list[bytes]:
-    """Returns the distinct rows of each label that have the smallest digests, without their flag
-    and in an order in which every prefix has the classes in proportion."""
+    """Returns the held-out rows: for each label, the distinct rows with the smallest digests.
+
+    The rows lose `_HELD_OUT_FLAG`, and are ordered so that every prefix has the classes in
+    proportion.
+    """
     chosen: dict[int, dict[bytes, bytes]] = defaultdict(dict)
     for row in spool:
         if quota := quotas.get(label := _label_of(row)):
@@ -240,7 +247,8 @@ class _Dealer:
         return ImageSummary(by_name, len(held_out), num_shards)
 
     def _excluded(self, spool: Spool, held_out: list[bytes], report: DataReport) -> set[bytes]:
-        """No copy of a held-out image is trained on, unless its class would have nothing left."""
+        """Returns the held-out rows, whose copies are not trained on unless a class has nothing
+        else."""
         candidates = set(held_out)
         lost = Counter(_label_of(row) for row in spool if row in candidates)
         emptied = {label for label, count in lost.items() if count == self._census.counts[label]}

@@ -61,6 +61,7 @@ def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) ->
 def _images_of(
     splits: Mapping[str, Any], name: str, data: DataSpec, report: DataReport, *, is_local: bool
 ) -> ImageSource:
+    """Returns the images of the spec's training splits, followed by those of one held-out split."""
     training = [data.split] if data.split in splits else [s.strip() for s in data.split.split("+")]
     if not all(split in splits for split in training):
         raise UserError(
@@ -82,7 +83,7 @@ def _images_of(
 
 
 class _Table:
-    """One split."""
+    """One split of a dataset, with its columns of images and labels."""
 
     def __init__(
         self, rows: Any, place: str, data: DataSpec, report: DataReport, is_local: bool
@@ -122,6 +123,10 @@ class _Table:
     def _column(
         self, features: Mapping[str, Any], kind: str, named: str | None, found: list[str]
     ) -> str:
+        """Returns the column that the spec names, or the only one `found`.
+
+        Else raises UserError.
+        """
         if named in features or (named is None and len(found) == 1):
             return named or found[0]
         problem = f"{'several columns' if found else 'no column'} of {kind}s"
@@ -144,8 +149,11 @@ class _Table:
         )
 
     def _content(self, cell: object) -> Path | bytes | None:
-        """Returns an image's bytes or path, or None. A dataset on the hub cannot name a local file,
-        and no dataset can name a URL outside the hub."""
+        """Returns an image's bytes or path, or None if the cell has no usable image.
+
+        A dataset on the hub may not name a local file, and no dataset may name a URL outside the
+        hub.
+        """
         from datasets.utils.file_utils import xopen
 
         match cell:
@@ -160,6 +168,7 @@ class _Table:
 
 
 def _images(features: Mapping[str, Any]) -> list[str]:
+    """Returns the columns that could hold images."""
     import datasets
 
     return [
@@ -172,6 +181,7 @@ def _images(features: Mapping[str, Any]) -> list[str]:
 
 
 def _labels(features: Mapping[str, Any]) -> list[str]:
+    """Returns the columns that could hold labels, preferring those of the type ClassLabel."""
     import datasets
 
     usual = [name for name in features if name.lower() in _LABEL_COLUMNS]

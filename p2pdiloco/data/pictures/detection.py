@@ -63,7 +63,8 @@ def find_pictures(data: DataSpec, base: Path, named: Keys | None = None) -> Pict
 
 
 def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> PictureChoice:
-    """Chooses among the picture `columns`, and finds the columns of text that belong to it."""
+    """Chooses among the picture `columns`, and finds the columns of text that go with the
+    choice."""
     table = sample.table
     if not columns:
         return _of_chats(table, named)
@@ -82,7 +83,7 @@ def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> Pictu
 
 
 def _has_chats(table: Table, picture_column: str, named: Keys) -> bool:
-    """Whether the rows have messages, or the form of Alpaca or of preference pairs."""
+    """Returns whether the rows have messages, or the form of Alpaca or of preference pairs."""
     if _names_text(named):
         return "messages_column" in named or "chosen_column" in named
     if any(column.holds_chats for column in table.columns):
@@ -143,7 +144,7 @@ def _candidates(table: Table, taken: set[str]) -> list[Column]:
 
 
 def _asks(column: Column) -> bool:
-    """Whether most values of the column end with a question mark."""
+    """Returns whether most values of the column end with a question mark."""
     num_questions = sum(value.rstrip().endswith(_QUESTION_MARKS) for value in column.values)
     return 2 * num_questions > len(column.values)
 

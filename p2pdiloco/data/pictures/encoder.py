@@ -68,7 +68,8 @@ class PictureEncoder(ChatEncoder):
         self._template = PictureTemplate(tokenizer, report, self._processor)
 
     def num_characters(self, piece: Record) -> int:
-        """A byte of a picture counts as a character, since this bounds what is held at once."""
+        """Counts each byte of a picture as a character, since the count bounds the memory in
+        use."""
         assert isinstance(piece, PictureChat)
         return super().num_characters(piece) + sum(len(each.jpeg) for each in piece.pictures)
 

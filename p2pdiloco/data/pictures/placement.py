@@ -21,7 +21,7 @@ from p2pdiloco.data.records import Message
 from p2pdiloco.data.rows import PLACEHOLDER
 
 PICTURES_MAX = 64
-"""The pictures of one row. More would not fit a sequence that a home computer can train on."""
+"""The most pictures in one row. More would not fit a sequence that a home computer can train on."""
 
 _CONTENT_KEYS = ("content", "value", "text", "parts")
 _TAG_START = chr(0xFDD1)
@@ -171,8 +171,11 @@ def _before_first_question(messages: list[Message], listed: list[JsonValue]) -> 
 
 
 def _matched(parts: Sequence[Message], listed: list[JsonValue]) -> list[JsonValue]:
-    """Returns the reference of each part. One without a picture of its own takes the next of those
-    that are listed, or the one that its `index` names."""
+    """Returns the reference of each part.
+
+    A part without a picture of its own takes the next `listed` picture, or the one that its `index`
+    names.
+    """
     open_parts = [part for part in parts if not _has_own_picture(part)]
     if len(open_parts) != len(listed):
         advice = "" if listed else " (data.image_column names the column of pictures)"
@@ -187,7 +190,7 @@ def _matched(parts: Sequence[Message], listed: list[JsonValue]) -> list[JsonValu
 
 
 def _index(part: Message, default: int) -> int:
-    """Returns a part's index. pandas turns it into a float, since the parts of text have none."""
+    """Returns a part's index, which pandas may have made a float because text parts have none."""
     index = part.get("index")
     if isinstance(index, float) and index.is_integer():
         return int(index)

@@ -20,7 +20,8 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.patching import original, patched
 
 SIZES_REMEMBERED = 4096
-"""Scaled pictures share their longest side, so this covers all of their sizes."""
+"""The number of picture sizes whose expansions are cached. Scaled pictures share their longest
+side, so this covers all of their sizes."""
 
 _VIDEO_PART = "video_processor"
 

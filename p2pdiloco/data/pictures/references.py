@@ -20,7 +20,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.pictures.picture import Picture, load_picture
 
 PATH_CHARACTERS_MAX = 4096
-"""No file system takes a longer path."""
+"""The longest text that may be a path. No file system takes a longer one."""
 
 NAME_CHARACTERS_SHOWN = 120
 """A message shows this much of a path or URL."""
@@ -57,7 +57,10 @@ class PictureFiles:
         self._side_max = side_max
 
     def load(self, reference: JsonValue) -> Picture:
-        """Raises RowError with the cause, and with the picture's name as its subject."""
+        """Loads a picture.
+
+        A RowError gives the cause, and has the picture's name as its subject.
+        """
         name = _name(reference)
         try:
             return load_picture(self._content(reference), self._side_max, name)

@@ -87,8 +87,11 @@ class PictureTemplate(ChatTemplate):
         return super()._render(for_template(messages), tools, prompt=prompt)
 
     def _marked(self, message: Message, index: int) -> Message:
-        """Puts the marker before the pictures that end a message. After them it would be a further
-        part of text, for which a template may write a separator."""
+        """Puts the marker before any pictures that end a message.
+
+        After them, the marker would be a further text part, for which a template may write a
+        separator.
+        """
         if not _num_marks(message):
             return super()._marked(message, index)
         content = str(message["content"])

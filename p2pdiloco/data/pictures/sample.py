@@ -36,7 +36,8 @@ FILES_MAX = 4
 
 ROWS_MAX = 1000
 BYTES_MAX = 1 << 22
-"""So many rows of a file, or so much of its content, take a fraction of a second to read."""
+"""The most rows and bytes that are sampled from a file. They take a fraction of a second to
+read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class PictureSample:
     picture_columns: list[str]
     """The columns that hold pictures, the likeliest first."""
     url_columns: set[str]
-    """Those of them that hold URLs."""
+    """The picture columns that hold URLs."""
     has_parts: bool
     """Whether any message has a part that is a picture."""
 

@@ -61,7 +61,8 @@ class PictureSettings:
         self.side_max = side_max or usual_side
         switches = (name for name in _TILING_SWITCHES if hasattr(self.image_processor, name))
         self.untiled = dict.fromkeys(switches, False)
-        """The options that turn tiling off. Some processors overrule their image processor's."""
+        """The options that turn tiling off. They are passed on each call, because some processors
+        override the settings of their image processor."""
         for name in self.untiled:
             setattr(self.image_processor, name, False)
         _limit_size(self.image_processor, self.side_max)

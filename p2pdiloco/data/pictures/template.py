@@ -33,10 +33,10 @@ _SYSTEM: Message = {"role": "system", "content": "Instruction"}
 def with_picture_template(
     tokenizer: PreTrainedTokenizerBase, *, keeps_own: bool = False
 ) -> PreTrainedTokenizerBase:
-    """Returns the tokenizer with its processor's template, or if it `keeps_own`, with its own.
+    """Returns the tokenizer with its processor's template, or with its own if `keeps_own`.
 
-    The template then renders a chat as the processor would tokenize it. It also takes plain text as
-    a message's content, where many such templates take only lists of parts.
+    The template then renders a chat as the processor would tokenize it. It also accepts plain text
+    as a message's content, although many such templates take only lists of parts.
     """
     tokenizer = copy.copy(tokenizer)
     template = None if keeps_own else _template_of_processor(tokenizer.name_or_path)
@@ -59,6 +59,7 @@ def _template_of_processor(source: str) -> str | dict[str, str] | None:
 
 
 def _misreads_plain_text(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Returns whether the template renders string content differently from a list of parts."""
     for messages in (_EXCHANGE, [_SYSTEM, *_EXCHANGE]):
         of_parts = _rendered(tokenizer, with_parts(messages))
         if of_parts is not None and of_parts != _rendered(tokenizer, messages):
@@ -67,7 +68,7 @@ def _misreads_plain_text(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def _lacks_first_token(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """A processor adds the tokenizer's first token to a rendered chat that does not have it."""
+    """Returns whether the template omits a BOS token that the processor would add."""
     adds_one = tokenizer.encode("a")[0] == tokenizer.bos_token_id
     text = _rendered(tokenizer, with_parts(_EXCHANGE))
     return adds_one and text is not None and not text.startswith(tokenizer.bos_token)
