@@ -11,9 +11,10 @@ ARCHITECTURES = {
     "gemma3_text": "GEMMA3",
     "gpt2": "GPT2",
 }
-"""Their names in `gguf.MODEL_ARCH`, by the type of the text model."""
+"""The name of each architecture in `gguf.MODEL_ARCH`, by the type of the text model."""
 
 
 def require_architecture(model_type: str) -> None:
+    """Raises NotConvertibleError unless `gguf_file` can write this type of model."""
     if model_type not in ARCHITECTURES:
         raise NotConvertibleError(f"its architecture is {model_type}")

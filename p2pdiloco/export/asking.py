@@ -1,6 +1,6 @@
-"""Decides how a run's model is asked after its training: by the API, by `sample` and in exports.
+"""Decides how a trained model is prompted by the API, by `sample` and in exports.
 
-The decision is a chat template. All of them apply it, so they cannot differ.
+The decision takes the form of a chat template. All three apply it, so they cannot differ.
 """
 
 import copy
@@ -16,8 +16,10 @@ from p2pdiloco.spec import RunSpec
 def tokenizer_as_trained(
     spec: RunSpec, tokenizer: PreTrainedTokenizerBase, lessons: Lessons
 ) -> PreTrainedTokenizerBase:
-    """Returns the run's tokenizer, with a template that makes the prompts of the training. What the
-    run does not decide stays as it was in the export that the run began with."""
+    """Returns the run's tokenizer, with a template that writes prompts as they were in training.
+
+    Any default that this run does not decide is kept from the export that the run began with.
+    """
     opening = _row_opening(spec, tokenizer, lessons)
     if opening is not None:
         tokenizer = copy.copy(tokenizer)
@@ -31,7 +33,7 @@ def tokenizer_as_trained(
 
 
 def names_rows(spec: RunSpec) -> bool:
-    """Whether the spec itself shows that the task `text` learns questions and their answers."""
+    """Returns whether the spec shows that the task `text` learns questions and their answers."""
     return bool(spec.data.prompt_column) and spec.traits.packs_documents
 
 
@@ -43,6 +45,7 @@ def private_system_message(spec: RunSpec, lessons: Lessons) -> str | None:
 
 
 def _system_message(spec: RunSpec, lessons: Lessons) -> str | None:
+    """Returns the system message that the template should add by default, or None."""
     if lessons.system and not private_system_message(spec, lessons):
         return lessons.system
     has_chats = spec.traits.marks_answers or names_rows(spec) or lessons.row_opening is not None
@@ -50,7 +53,10 @@ def _system_message(spec: RunSpec, lessons: Lessons) -> str | None:
 
 
 def _row_opening(spec: RunSpec, tokenizer: PreTrainedTokenizerBase, lessons: Lessons) -> str | None:
-    """A member may have neither a record of it nor examples."""
+    """Returns the text between question and answer if the model learnt plain rows, or else None.
+
+    A member may have neither a record of that text nor examples, and then uses the tokenizer alone.
+    """
     if lessons.row_opening is None and names_rows(spec):
         return lessons_of((), tokenizer, has_rows=True).row_opening
     return lessons.row_opening

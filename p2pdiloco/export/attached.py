@@ -41,8 +41,11 @@ _OF_TRAINING = ("use_cache", "dtype", "architectures", "transformers_version", "
 
 
 def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
-    """Keeps the origin of a script's model. The owner has not named the folder, so only a
-    checkpoint's usual files are sent."""
+    """Adds the original checkpoint's files of a script's model to the run's files.
+
+    The owner has not named the checkpoint's folder, so only a checkpoint's usual files are
+    included.
+    """
     if layout.source is None:
         return
     with suppress(UserError):  # the name may be a mere label; an export says what it lacks
@@ -53,7 +56,7 @@ def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
 def write_adapter(
     layout: ModuleLayout, state: Mapping[str, Tensor], origin: Origin, folder: Path
 ) -> list[str]:
-    """Writes what peft loads. Returns warnings."""
+    """Writes the adapter in the form that peft loads, and returns warnings."""
     if (adapter := layout.adapter) is None:
         raise UserError(
             "the run has no adapter that peft could load: the owner's script attached no PeftModel "
@@ -109,7 +112,11 @@ def write_module(
 
 
 def _write_config(layout: ModuleLayout, folder: Path, precision: Precision) -> list[str]:
-    """The checkpoint's config with what the script has changed in it, or else the script's."""
+    """Writes config.json, and returns warnings.
+
+    The file is the checkpoint's config with the script's changes. If the checkpoint has no config
+    for the same type of model, it is the script's own config.
+    """
     assert layout.config
     now, path = _config_of(layout), folder / "config.json"
     with editing(path) as table:
@@ -129,6 +136,7 @@ def _write_config(layout: ModuleLayout, folder: Path, precision: Precision) -> l
 
 
 def _changes(folder: Path, now: PretrainedConfig) -> dict[str, Any]:
+    """Returns the settings in which the config `now` differs from the config in `folder`."""
     with loading(str(folder)):
         original = AutoConfig.from_pretrained(folder, trust_remote_code=False)
     before, after = (json.loads(each.to_json_string(use_diff=False)) for each in (original, now))
@@ -140,7 +148,7 @@ def _changes(folder: Path, now: PretrainedConfig) -> dict[str, Any]:
 
 
 def _settled(value: object) -> object:
-    """Returns a part's config without the keys that loading and training set."""
+    """Returns a config value without the keys that loading and training set, at any depth."""
     if not isinstance(value, dict):
         return value
     return {key: _settled(each) for key, each in value.items() if key not in _OF_TRAINING}
@@ -153,6 +161,7 @@ def _write_as_checkpoint(
     folder: Path,
     precision: Precision,
 ) -> str:
+    """Writes the model again in the checkpoint's form, in a subfolder, and returns a warning."""
     model, inner = _skeleton(layout), folder / CHECKPOINT_FOLDER
     model.load_state_dict(state, assign=True)
     model.tie_weights()
@@ -169,7 +178,10 @@ def _write_as_checkpoint(
 
 
 def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The large frozen tensors, if this machine has the checkpoint; their digests decide."""
+    """Loads the frozen tensors that the run does not carry, if this machine has the checkpoint.
+
+    Only tensors whose digests match the layout are returned.
+    """
     wanted = {name: each.digest for name, each in layout.tensors.items() if name not in state}
     if not (wanted and layout.source and (kind := _class_of(layout))):
         return {}
@@ -188,7 +200,8 @@ def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> di
 
 
 def _is_its_checkpoint(layout: ModuleLayout) -> bool:
-    """Whether the script has the checkpoint's model or its text part, and not a new head on it."""
+    """Returns whether the script's model is the checkpoint's, or its text part, with no new
+    head."""
     assert layout.source
     if (config := _config_of(layout)) is None:
         return False
@@ -209,6 +222,7 @@ def _class_of(layout: ModuleLayout) -> Any:
 
 
 def _config_of(layout: ModuleLayout) -> Any:
+    """Returns the script's config object, or None unless its model is a class of transformers."""
     if not (layout.config and (kind := _class_of(layout))):
         return None
     table = PretrainedConfig._decode_special_floats(json.loads(layout.config))
@@ -216,5 +230,6 @@ def _config_of(layout: ModuleLayout) -> Any:
 
 
 def _skeleton(layout: ModuleLayout) -> PreTrainedModel:
+    """Builds the script's model on the meta device, without weights."""
     with torch.device("meta"):
         return _class_of(layout)(_config_of(layout))

@@ -1,6 +1,7 @@
-"""An export's model card: its README.md, with the hub's metadata.
+"""Writes an export's model card, which is its README.md with the hub's metadata.
 
-It may be published, so it has no paths, ids or addresses, and only names that members offered.
+The card may be published, so it has no paths, ids or addresses. It names only the members who asked
+to be named.
 """
 
 import json
@@ -22,7 +23,8 @@ from p2pdiloco.spec import RunSpec
 
 CARD_FILE = "README.md"
 BASE_CARD_FILE = "BASE_README.md"
-"""The card of the original checkpoint. Those of later rounds are BASE_2_README.md and so on."""
+"""The file for the original checkpoint's card. If the model is trained further in other runs, the
+cards of the exports in between become BASE_2_README.md and so on."""
 
 _LIBRARIES = {"*.gguf": "gguf", "adapter_config.json": "peft", "config.json": "transformers"}
 _INHERITED = ("license", "license_name", "license_link", "language")
@@ -35,7 +37,7 @@ class Outcome:
     num_merges: int
     tokens: int | None
     held_out: str
-    """The loss in words, or why there is none."""
+    """The held-out loss in words, or the reason why there is none."""
     members: tuple[str, ...] | None
     """The members who asked to be named; only the bootstrap peer knows them."""
 
@@ -86,6 +88,7 @@ def write_card(
 
 
 def _write_earlier_cards(folder: Path, origin: Origin) -> None:
+    """Copies the cards of the checkpoint's ancestors, and adds its own under the next free name."""
     for name in chain([BASE_CARD_FILE], (f"BASE_{number}_README.md" for number in count(2))):
         earlier = origin.text_of(name)
         if text := earlier or origin.text_of(CARD_FILE):
@@ -95,6 +98,7 @@ def _write_earlier_cards(folder: Path, origin: Origin) -> None:
 
 
 def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:
+    """Yields the name and the value of each item in the card's list of facts."""
     new = "the owner's script" if spec.model.module else "none, trained from random weights"
     yield "Base", f"{_code(base)}, whose licence applies" if base else new
     yield "Task", spec.task_name
@@ -111,7 +115,7 @@ def _system_section(system: str) -> str:
 
 
 def _question_section(spec: RunSpec) -> Iterator[str]:
-    """Shows the form of a question that was made of several columns."""
+    """Yields a section that shows the form of a question, if questions join several columns."""
     columns = spec.data.prompt_column
     if isinstance(columns, tuple) and len(columns) > 1:
         form = "\n".join(f"{column_name(name)}: ..." for name in columns)
@@ -119,11 +123,13 @@ def _question_section(spec: RunSpec) -> Iterator[str]:
 
 
 def _block(text: str) -> str:
+    """Returns a Markdown code block whose fence is longer than any run of backticks in the text."""
     fence = "```" + max(re.findall("`+", text), key=len, default="")
     return f"{fence}text\n{text}\n{fence}"
 
 
 def _data(spec: RunSpec) -> str:
+    """Describes the run's data without revealing local paths."""
     data = spec.data
     if spec.traits.rolls_out:
         return "the model's own rollouts"
@@ -171,6 +177,7 @@ def _members(names: tuple[str, ...] | None) -> str:
 
 
 def _code(text: str) -> str:
+    """Returns the text as inline Markdown code, which the text cannot break out of."""
     return "`" + re.sub(r"[`\s]+", " ", text) + "`"
 
 
@@ -178,4 +185,4 @@ def _metadata_of(card: str) -> dict[str, Any]:
     try:
         return dict(vars(ModelCard(card, ignore_metadata_errors=True).data))
     except (YAMLError, ValueError, TypeError):
-        return {}  # it is kept beside ours all the same
+        return {}  # The original card is still kept beside ours.

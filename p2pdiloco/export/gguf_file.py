@@ -48,7 +48,8 @@ _CONFIGS = ("config.json", "adapter_config.json")
 
 
 def require_writable(config: PretrainedConfig, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Raises what `write_gguf` would for a text model's settings and tokenizer."""
+    """Raises the errors that `write_gguf` would raise for this text model's config and
+    tokenizer."""
     writer = GGUFWriter(None, config.model_type)
     _add_sizes(writer, config)
     add_vocabulary(writer, tokenizer, config.vocab_size, (), adds_bos=False)
@@ -66,9 +67,12 @@ def write_gguf(
     system: str | None = None,
     texts: Sequence[str] = (),
 ) -> list[str]:
-    """Writes `name`-`kind`.gguf and the Modelfiles, from the export in `source`. That needs no
-    weights if they are given as `merged`. `progress` hears 0 first. `lineage` is in the terms of
-    a model card, and the tokens are compared on `texts`. Returns warnings."""
+    """Writes `name`-`kind`.gguf and the Modelfiles from the export in `source`. Returns warnings.
+
+    The export needs no weights if they are given as `merged`. `progress` is first called with 0.
+    `lineage` is metadata in the terms of a model card. Our tokens are compared with llama.cpp's on
+    `texts`.
+    """
     (model, blocks_of), tokenizer = (
         merged or (load_export(source), in_memory),
         load_tokenizer(str(source)),
@@ -113,7 +117,8 @@ def load_export(source: Path) -> PreTrainedModel:
 
 
 def _with_adapter_merged(source: Path) -> PreTrainedModel:
-    import peft  # takes a second that other exports need not wait
+    """Loads an exported adapter with its base, and merges the two."""
+    import peft  # Importing takes a second, which other exports can save.
 
     with editing(source / "adapter_config.json") as config:
         if is_guessed := not config.get("task_type"):  # scripts often leave it out
@@ -143,6 +148,7 @@ def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
 
 
 def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
+    """Adds the model's hyperparameters, and refuses settings that llama.cpp cannot reproduce."""
     length, kind = config.max_position_embeddings, config.model_type
     writer.add_block_count(config.num_hidden_layers)
     writer.add_embedding_length(config.hidden_size)
@@ -166,7 +172,8 @@ def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
         _add_gemma(writer, config)
     else:
         _require(config, hidden_act="silu")
-        # llama.cpp has no sliding window in these, so it is right only as far as the window goes
+        # llama.cpp has no sliding window for these architectures, so its results are correct only
+        # up to the length of the window.
         length = min(length, getattr(config, "sliding_window", None) or length)
     writer.add_context_length(length)
     if kind == "qwen3_moe":
@@ -205,9 +212,10 @@ def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
 
 
 def _require(config: PretrainedConfig, **expected: object) -> None:
+    """Raises UserError unless the config has the values that llama.cpp assumes."""
     for key, value in expected.items():
         if (found := getattr(config, key)) != value:
-            raise UserError(  # its converter would write a file that computes something else
+            raise UserError(  # llama.cpp's converter would write a file with wrong results.
                 f"this model cannot be written as GGUF: its {key} is {found!r:.80}, "
                 f"and llama.cpp assumes {value!r:.80}"
             )
@@ -247,6 +255,7 @@ def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str,
 def _converted(
     name: str, tensor: Tensor, module: torch.nn.Module, config: PretrainedConfig
 ) -> Iterator[tuple[str, Tensor]]:
+    """Yields a tensor in llama.cpp's layout, which may split, permute, shift or transpose it."""
     kind = ARCHITECTURES[config.model_type]
     if name.endswith("experts.gate_up_proj"):
         for half, values in zip(("gate", "up"), tensor.chunk(2, dim=1), strict=True):
@@ -264,6 +273,8 @@ def _converted(
 
 
 def _type(name: str, shape: torch.Size, kind: GGMLQuantizationType) -> GGMLQuantizationType:
+    """Returns the type in which a tensor is stored, which is `kind` unless the tensor is
+    unsuited."""
     if len(shape) == 1 or name.endswith(_KEPT_IN_FLOAT32):
         return GGMLQuantizationType.F32
     has_whole_blocks = shape[-1] % gguf.GGML_QUANT_SIZES[kind][0] == 0
@@ -277,7 +288,10 @@ def _write_file(
     tensors: Iterable[tuple[str, Iterable[Tensor]]],
     progress: Progress,
 ) -> list[str]:
-    """Returns the tensors that float16 cannot hold. The writer itself takes only whole tensors."""
+    """Writes the GGUF file, and returns the names of the tensors that overflow float16.
+
+    The tensors' data is appended here in blocks, because `GGUFWriter` takes only whole tensors.
+    """
     sizes = {n: prod(gguf.quant_shape_to_byte_shape(shapes[n], types[n])) for n in shapes}
     for name in shapes:
         writer.add_tensor_info(name, shapes[name], None, sizes[name], types[name])

@@ -1,6 +1,7 @@
-"""Writes a tokenizer in GGUF's terms.
+"""Writes a tokenizer into a GGUF file, and checks that llama.cpp will produce the same tokens.
 
-Other kinds are left to llama.cpp's converter. Differences are looked for in the run's examples.
+Only BPE tokenizers are supported. Other kinds are left to llama.cpp's converter. The check uses the
+run's examples.
 """
 
 import json
@@ -23,7 +24,8 @@ SPLITS = {
     (_CONTRACTIONS + r"\p{N}" + _REST,): "qwen2",
     (_CONTRACTIONS + r"\p{N}{1,3}" + _REST,): "llama-bpe",
 }
-"""llama.cpp's built-in pre-tokenizers, one of which a file must name."""
+"""The names of llama.cpp's built-in pre-tokenizers, by their steps. A file must name one of
+them."""
 
 _IDLE_MERGE = "<none> <none>"
 """A dummy merge, since llama.cpp needs one. It never applies, since its halves are no tokens."""
@@ -67,8 +69,11 @@ def add_vocabulary(
 
 
 def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[str]) -> list[str]:
-    """Returns a warning if llama.cpp would split one of the texts differently. It normalizes
-    nothing, and finds added tokens as they are spelt, without the white space around them."""
+    """Returns a warning if llama.cpp would tokenize one of the texts differently.
+
+    llama.cpp normalizes nothing, and matches added tokens exactly as they are spelt, without the
+    white space around them.
+    """
     parts = json.loads(tokenizer.backend_tokenizer.to_str())
     model, is_pieces = parts["model"], parts["model"].get("byte_fallback")
     for token in parts["added_tokens"]:
@@ -86,8 +91,10 @@ def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[s
 
 
 def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether llama.cpp is to put a space at the start and after each special token. It cannot do
-    one without the other, and in a chat the second counts more."""
+    """Returns whether llama.cpp should put a space at the start and after each special token.
+
+    It cannot do one without the other. In a chat, the space after special tokens matters more.
+    """
     before = (tokenizer.eos_token or "") if tokenizer.chat_template else ""
     return "▁" in "".join(tokenizer.tokenize(f"{before}a")).removeprefix(before)
 
@@ -99,8 +106,11 @@ def _add_sentencepiece(
     kinds: list[TokenType],
     merges: Sequence[Sequence[str]],
 ) -> None:
-    """Adds a SentencePiece vocabulary. llama.cpp first joins the pair whose result has the best
-    score: its merge's rank, negated."""
+    """Adds a SentencePiece vocabulary.
+
+    llama.cpp first merges the pair whose result has the highest score, so a token's score is the
+    negated rank of its merge.
+    """
     ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(merges)))}
     writer.add_tokenizer_model("llama")
     writer.add_tokenizer_pre("default")
@@ -116,6 +126,7 @@ def _add_sentencepiece(
 
 
 def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
+    """Returns llama.cpp's name for a pre-tokenizer, or raises NotConvertibleError."""
     steps = (splitter.get("pretokenizers") or [splitter]) if splitter else []
     found, is_byte_level = [], False
     for step in steps:
@@ -135,8 +146,10 @@ def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
 def _add_special_tokens(
     writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, end_tokens: Sequence[int], size: int
 ) -> None:
-    """Adds the special tokens. A file has three keys for end tokens. Ollama also reads a list of
-    them."""
+    """Adds the ids of the special tokens.
+
+    GGUF has three keys for end tokens. Ollama also reads a list of all end tokens.
+    """
     ends = [*end_tokens, None, None, None]
     for add, token in (
         (writer.add_bos_token_id, tokenizer.bos_token_id),

@@ -1,7 +1,8 @@
-"""Reads from a run's examples what its API and its exports must know: the system message that the
-model is used to, how its prompts end, and the special tokens that it writes.
+"""Derives from a run's examples what its API and its exports must know about the model.
 
-The owner records them in the run's files, since a member may hold no shard when it exports.
+These *lessons* are the system message that the model is used to, how its prompts end, and the
+special tokens that it writes. The owner records them in the run's files, since a member may hold no
+shard when it exports.
 """
 
 import re
@@ -26,10 +27,11 @@ from p2pdiloco.spec.section import added
 
 LESSONS_FILE = "model/lessons.json"
 SYSTEM_FILE = "system_message.txt"
-"""In an export, for people and `sample`. Exports before 0.6.0 have the message nowhere else."""
+"""The file in an export that holds the system message, for people and for `sample`. Exports before
+0.6.0 have the message nowhere else."""
 
 SAMPLE_SIZE = 200
-"""Examples that are turned back into text, which takes well under a second."""
+"""The most examples that are decoded back into text. That takes well under a second."""
 
 
 class Lessons(BaseModel, frozen=True):
@@ -58,7 +60,7 @@ def recorded_system_message(export: Path) -> str | None:
 
 
 def examples_in(folder: Path) -> Sequence[Example]:
-    """Returns a shard that is there, if any is. Each one samples all of the data."""
+    """Returns the examples of the first shard in `folder`, if any. Each shard samples all data."""
     paths = [folder / name for name in (*map(shard_name, shards_in(folder)), HELD_OUT_SHARD)]
     return next((Shard(path) for path in paths if path.exists()), ())
 
@@ -70,8 +72,11 @@ def lessons_of(
     *,
     has_rows: bool = False,
 ) -> Lessons:
-    """`given_system` is the spec's system message, which only chats get. `has_rows` says whether
-    the task `text` has made the examples of conversations, since they look like documents."""
+    """Derives the lessons from a run's examples.
+
+    `given_system` is the spec's system message, which only chats get. `has_rows` says whether the
+    task `text` has made the examples from conversations, since they look like any other document.
+    """
     targets = {token for each in examples for token in each.tokens[each.is_target].tolist()}
     targets -= {getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos", "pad", "unk")}
     known = tokenizer.added_tokens_decoder
@@ -113,6 +118,7 @@ def texts_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase) ->
 
 
 def _some(examples: Sequence[Example]) -> Sequence[Example]:
+    """Returns an evenly spaced sample of at most `SAMPLE_SIZE` examples."""
     return examples[:: 1 + len(examples) // SAMPLE_SIZE]
 
 
@@ -128,6 +134,7 @@ def _decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) 
 
 
 def _system_message(prompts: list[str], tokenizer: PreTrainedTokenizerBase) -> str | None:
+    """Returns the system message of nine prompts in ten, unless it is the template's default."""
     if not (prompts and (around := around_system(tokenizer))):
         return None
     ordered, num_others = sorted(prompts), len(prompts) // 10

@@ -1,7 +1,7 @@
-"""Writes Ollama's Modelfile: chat template, stop tokens and sampling.
+"""Writes Ollama's Modelfile: the chat template, stop tokens and sampling settings.
 
-Ollama's templates are in Go's language, not Jinja. Ours is made of the text that the Jinja template
-puts around the turns of a short conversation, and is checked on a longer one.
+Ollama uses Go templates, not Jinja. We build one from the text that the Jinja template puts around
+the turns of a short conversation, and check it on a longer conversation.
 """
 
 import json
@@ -17,32 +17,34 @@ from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 
 FOUR_BITS = "q4_k_m"
-"""The type of llama-quantize that Ollama's own models have."""
+"""The quantization type of Ollama's own models, as llama-quantize names it."""
 
 _SYSTEM, _USER, _ANSWER = "Sxq0", "Uxq{}", "Axq{}"
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The text around the contents of a conversation."""
+    """The text that a chat template puts around the messages of a conversation."""
 
     start: str
-    """Before the first question, if there is no system message."""
+    """The text before the first question, if there is no system message."""
     before_system: str
     after_system: str
     before_answer: str
     after_answer: str
-    """Up to the next question."""
+    """The text from the end of an answer to the next question."""
     end: str
-    """After the last question."""
+    """The text after the last question."""
 
     def render(self, system: str | None, turns: Sequence[str]) -> str:
+        """Returns the prompt for alternating questions and answers, which end with a question."""
         text = self.before_system + system + self.after_system if system else self.start
         for question, answer in zip(turns[:-1:2], turns[1::2], strict=True):
             text += question + self.before_answer + answer + self.after_answer
         return text + turns[-1] + self.end
 
     def in_go(self) -> str:
+        """Returns a Go template for Ollama that writes the same prompts as `render`."""
         return "\n".join(
             (
                 "{{- if .System }}" + _literal(self.before_system) + "{{ .System }}",
@@ -66,7 +68,8 @@ def write_modelfile(
     system: str | None = None,
 ) -> list[str]:
     """Writes the Modelfile beside the GGUF file, and one for its 4-bit copy. Returns warnings."""
-    # A Modelfile has no escapes, and its parser drops what is not printable. A template has them.
+    # A Modelfile has no escape sequences, and its parser drops unprintable characters. A Go
+    # template has escapes, so a system message that needs them goes into the template.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
     template, warnings = _template(tokenizer, None if is_plain else system)
     lines = [f'TEMPLATE """{template}"""'] if template else []
@@ -97,8 +100,10 @@ def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
 
 
 def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether the program is to begin each prompt with that token. A chat has it only if its
-    template does."""
+    """Returns whether llama.cpp and Ollama should begin each prompt with the BOS token.
+
+    For a chat model, they should only if its template writes that token.
+    """
     if tokenizer.bos_token_id is None or tokenizer.encode("a")[0] != tokenizer.bos_token_id:
         return False
     chat = rendered(tokenizer, None, 1) if tokenizer.chat_template else None
@@ -106,8 +111,10 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
-    """Returns the text around the turns, or None if the template does not show each turn once. If
-    it takes no system message, that is put before the first question."""
+    """Returns the text around the turns, or None if the template does not show each turn once.
+
+    If the template takes no system message, the frame puts it before the first question.
+    """
     plain = _prompt(tokenizer, None, 2)
     found = re.fullmatch("(.*)".join(["", *_turns(2), ""]), plain or "", re.DOTALL)
     if found is None:
@@ -119,7 +126,7 @@ def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
 
 
 def around_system(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str] | None:
-    """Returns the text before a system message, and that from it to the first question."""
+    """Returns the text before a system message, and the text between it and the first question."""
     chat = rendered(tokenizer, _SYSTEM, 1) or ""
     found = re.match(f"(.*){_SYSTEM}(.*){_turns(1)[0]}", chat, re.DOTALL)
     return (found[1], found[2]) if found else None
@@ -140,6 +147,7 @@ def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int)
 def _template(
     tokenizer: PreTrainedTokenizerBase, default_system: str | None
 ) -> tuple[str | None, list[str]]:
+    """Returns the Go template, or None if none can be made, and warnings about what it lacks."""
     if not tokenizer.chat_template:
         return "{{ .Prompt }}", []
     if (frame := frame_of(tokenizer)) is None:
@@ -170,12 +178,13 @@ def _template(
 
 
 def _turns(num_questions: int) -> list[str]:
+    """Returns placeholder questions and answers in alternation, ending with a question."""
     pairs = ((_USER.format(index), _ANSWER.format(index)) for index in range(num_questions))
     return [turn for pair in pairs for turn in pair][:-1]
 
 
 def _prompt(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
-    """Renders a test prompt, without the first token if Ollama adds that."""
+    """Renders a test prompt, without the BOS token if Ollama adds that itself."""
     text = rendered(tokenizer, system, count)
     return text.removeprefix(tokenizer.bos_token) if text and adds_bos(tokenizer) else text
 

@@ -1,4 +1,4 @@
-"""Keeps a run's original checkpoint files, so any member can export them.
+"""Keeps the files of a run's original checkpoint, so that any member can export them.
 
 `model/origin.zip` holds the checkpoint's small files byte for byte, and a list of its tensors.
 `model/unused.safetensors` holds the tensors that the model does not load, unless the run carries
@@ -51,7 +51,8 @@ _STALE = (
     *("*.msgpack", "*.tflite", "*.bin.index.json", "*.h5.index.json", "*.msgpack.index.json"),
     *("trainer_state.json", "*_results.json", "events.out.*", "system_message.txt"),
 )
-"""The old weights in any format, and what a trainer has recorded about them."""
+"""Files that training makes obsolete: the old weights in any format, and a trainer's records of
+them."""
 _PRIVATE = (".*", "*.key", "*.pem", "*.toml", "*.log")
 _CONTENTS = ".origin.json"
 
@@ -68,8 +69,11 @@ class _Contents(BaseModel, frozen=True):
 
 
 class Origin:
-    """The original checkpoint as a peer knows it. A new model has none, and a run from before 0.3.0
-    has only an adapter's base."""
+    """The original checkpoint, as far as a peer has it.
+
+    A model that is trained from scratch has none. A run from before 0.3.0 has only an adapter's
+    base.
+    """
 
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self._files = files
@@ -79,14 +83,15 @@ class Origin:
         contents = self._contents()
         hub = spec.manifest and spec.manifest.hub
         self.repository = hub.repository if hub else contents.repository
-        """Its name on the hub, if it came from there."""
+        """The checkpoint's name on the hub, if it came from there."""
         self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
         states = (name.partition(".quant_state.") for name in self.tensors)
         self.packed = {name for name, is_state, _ in states if is_state}
-        """The 4-bit weights. The names of their scales begin with theirs."""
+        """The names of the 4-bit weights. The name of each scale begins with that of its weight."""
 
     def write_files(self, folder: Path, but: Collection[str] = ()) -> None:
-        """Writes the files beside the weights as they came, `but` those with these patterns."""
+        """Writes the checkpoint's small files unchanged, except those that match a pattern in
+        `but`."""
         if self._has_archive:
             with ZipFile(self._archive) as archive:
                 names = [n for n in archive.namelist() if _is_kept(n) and not matches(n, but)]
@@ -134,10 +139,10 @@ def keep_origin(
     with_tokenizer: bool = True,
     is_private: Callable[[Path], bool] = lambda _: False,
 ) -> None:
-    """Writes what `Origin` reads, on the owner's machine, from a checkpoint that has been loaded.
+    """Writes the files that `Origin` reads, on the owner's machine, once `source` is loaded.
 
-    Without `model` the run keeps nothing of the weights. `is_private` is asked about each file in a
-    folder that checkpoints do not usually have.
+    Without `model`, the run keeps nothing of the weights. If `source` is a local folder,
+    `is_private` is asked about each file in it that checkpoints do not usually have.
     """
     folder, is_on_hub = checkpoint_folder(source), not Path(source).expanduser().is_dir()
     if is_on_hub:
@@ -185,6 +190,7 @@ def _read(path: Path, name: str) -> Tensor:
 
 
 def _is_kept(name: str) -> bool:
+    """Returns whether a checkpoint's file is kept. Stale, private and most nested files are not."""
     own = name.removeprefix(f"{TEMPLATES_FOLDER}/")
     return "/" not in own and not matches(own, (*_STALE, *_PRIVATE))
 
@@ -196,8 +202,10 @@ def _small_files(folder: Path) -> dict[str, Path]:
 
 
 def _download_small_files(repository: str, revision: str, warn: Callable[[str], None]) -> None:
-    """Downloads the files that transformers skips, such as the licence and a processor's
-    settings. Warns if not everybody may have the model."""
+    """Downloads the files that transformers skips, such as the licence and processor settings.
+
+    Warns if the model is gated or private.
+    """
     try:
         info = HfApi().model_info(repository, revision=revision)
         if info.gated or info.private:
@@ -219,6 +227,7 @@ def _download_small_files(repository: str, revision: str, warn: Callable[[str], 
 def _without_private(
     paths: Mapping[str, Path], is_private: Callable[[Path], bool], warn: Callable[[str], None]
 ) -> dict[str, Path]:
+    """Drops the unusual files that are private, and warns of the unusual files that remain."""
     kept = {n: path for n, path in paths.items() if matches(n, _USUAL) or not is_private(path)}
     if unusual := [name for name in kept if not matches(name, _USUAL)]:
         warn(
@@ -229,6 +238,7 @@ def _without_private(
 
 
 def _within_limit(paths: Mapping[str, Path], warn: Callable[[str], None]) -> dict[str, Path]:
+    """Returns the files that fit `FILES_BYTES_MAX`, preferring usual and then small files."""
     kept, total = {}, 0
     for name in sorted(paths, key=lambda n: (not matches(n, _USUAL), paths[n].stat().st_size, n)):
         if (total := total + paths[name].stat().st_size) <= FILES_BYTES_MAX:

@@ -14,7 +14,8 @@ _SEPARATOR = "\n\n"
 _OPENINGS = (_SEPARATOR, "\n", "")
 _ROWS_MAX = 200
 _CONTEXT_CHARACTERS = 32
-"""Text that is further from the empty line does not change its tokens."""
+"""The characters on each side of the empty line that are tokenized. Text that is further away does
+not change the tokens of the empty line."""
 
 _TEMPLATE = r"""{%- for message in messages -%}
     {%- if message['role'] == 'system' -%}
@@ -34,9 +35,12 @@ def template_of_rows(tokenizer: PreTrainedTokenizerBase, opening: str) -> str:
 
 
 def opening_of_rows(texts: Iterable[str], tokenizer: PreTrainedTokenizerBase) -> str:
-    """Returns as much of the empty line as has the same tokens at the end of a prompt and in the
-    rows of these texts. Its tokens may depend on the answer, for example on whether that is a
-    number. Where the texts have no row, the answer is taken to be a word."""
+    """Returns the part of the separator with which a prompt should end.
+
+    This is the longest part that has the same tokens at the end of a prompt as in the rows of
+    `texts`. The separator's tokens may depend on the answer, for example on whether it is a number.
+    If the texts have no row, the answer is assumed to be a word.
+    """
     whole = (row for text in texts for row in text.split(tokenizer.eos_token)[:-1])
     rows = [row for row in whole if _SEPARATOR in row] or [f"a{_SEPARATOR}b"]
     some = rows[:: 1 + len(rows) // _ROWS_MAX]
@@ -46,7 +50,7 @@ def opening_of_rows(texts: Iterable[str], tokenizer: PreTrainedTokenizerBase) ->
 
 
 def _begins(row: str, opening: str, tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether the row's tokens begin with those of its question and this opening."""
+    """Returns whether the row's tokens begin with the tokens of its question plus `opening`."""
     question, _, answer = row.rpartition(_SEPARATOR)
     question = question[-_CONTEXT_CHARACTERS:]
     learnt = _encode(question + _SEPARATOR + answer[:_CONTEXT_CHARACTERS], tokenizer)
@@ -55,8 +59,11 @@ def _begins(row: str, opening: str, tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def _start(tokenizer: PreTrainedTokenizerBase) -> str:
-    """Returns the line that writes the start token, if rows have one. Some tokenizers put a space
-    before a text, but not after a start token that is written out."""
+    """Returns the line of Jinja that writes the start token, or "" if rows have none.
+
+    Some tokenizers put a space before a text, but not after a start token that is written out. The
+    line then writes that space too.
+    """
     learnt = tokenizer.encode("a")
     if learnt[:1] != [tokenizer.bos_token_id]:
         return ""

@@ -15,7 +15,7 @@ _CONTEXT_TOKENS = 6
 
 
 def probes(tokenizer: PreTrainedTokenizerBase) -> list[str]:
-    """Returns texts on which other rules for splitting show, also if the examples hide them."""
+    """Returns texts that reveal differences in tokenization which the examples may not show."""
     words = tokenizer.decode(list(range(0, len(tokenizer), 1 + len(tokenizer) // 2000)))
     return [_AWKWARD, str(words)]
 
@@ -26,8 +26,10 @@ def differences(
     source: str | Path,
     config: PretrainedConfig | None = None,
 ) -> Iterator[str]:
-    """Yields a warning for each way to load `source` that gives other tokens. `config` stands in
-    for its config.json."""
+    """Yields a warning for each way of loading `source` that gives other tokens than `ours`.
+
+    `config` is used in place of the config.json of `source`.
+    """
     try:
         in_file, auto = tokenizer_in_file(str(source)), auto_tokenizer(str(source), config)
     except UserError as error:
@@ -46,7 +48,10 @@ def differences(
 def difference(
     ours: PreTrainedTokenizerBase, theirs: Tokenizer, texts: Sequence[str], reader: str
 ) -> list[str]:
-    """Returns a warning that shows the first place where the two differ, if there is one."""
+    """Returns a warning that shows where the two tokenizers first differ, if they do.
+
+    `reader` is the name of `theirs` in the warning.
+    """
     theirs.no_truncation()
     theirs.no_padding()
     for text in texts:

@@ -1,8 +1,8 @@
 """Writes the JSON files of an export.
 
-A checkpoint's own are rewritten only where a value has changed. What transformers 5 writes for a
-new model also gets the keys that its version 4, Ollama and llama.cpp's converter read, since they
-fall back to defaults without a word.
+A checkpoint's own files are rewritten only if a value has changed. The files that transformers 5
+writes for a new model also get the keys that transformers 4, Ollama and llama.cpp's converter read,
+since those programs silently fall back to defaults.
 """
 
 import copy
@@ -24,7 +24,7 @@ from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.export.origin import TEMPLATES_FOLDER
 
 SENTENCEPIECE_FILE = "tokenizer.model"
-"""transformers does not save it again, but llama.cpp's converter needs it."""
+"""transformers does not save this file again, but llama.cpp's converter needs it."""
 
 
 Table = dict[str, Any]
@@ -32,7 +32,10 @@ Table = dict[str, Any]
 
 @contextmanager
 def editing(path: Path) -> Iterator[Table]:
-    """Yields the object in a JSON file for editing; it is empty if there is no such file."""
+    """Yields the object in a JSON file, and writes it back if the caller has changed it.
+
+    The object is empty if the file does not exist.
+    """
     before = json.loads(path.read_bytes()) if path.exists() else {}
     yield (table := copy.deepcopy(before))
     if table != before:
@@ -78,7 +81,10 @@ def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[in
 
 
 def set_classes(table: Table, model: PreTrainedModel) -> None:
-    """Sets the classes in `table`, a checkpoint's config, which may have had others or no head."""
+    """Writes the model's classes into `table`, the config of a checkpoint.
+
+    The checkpoint may have had other classes, or no classification head.
+    """
     names = {str(index): name for index, name in model.config.id2label.items()}
     table["architectures"] = [type(model).__name__]
     if table.get("id2label") != names:
@@ -92,8 +98,11 @@ def set_classes(table: Table, model: PreTrainedModel) -> None:
 def write_tokenizer(
     tokenizer: PreTrainedTokenizerBase, carried: Path, folder: Path, shown: Collection[str] = ()
 ) -> None:
-    """Writes the run's tokenizer, over the checkpoint's if that is there. `carried` is the run's
-    copy. The tokens in `shown` are special no more, so that no program hides them."""
+    """Writes the run's tokenizer, replacing the checkpoint's if that is in `folder`.
+
+    `carried` is the folder of the run's copy. The tokens in `shown` are no longer marked as
+    special, so that no program hides them.
+    """
     for name in ("special_tokens_map.json", "added_tokens.json"):
         (folder / name).unlink(missing_ok=True)
     save_tokenizer(tokenizer, folder)

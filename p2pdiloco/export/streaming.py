@@ -1,7 +1,8 @@
-"""Gives an export the tensors of a run's model, while a frozen base stays in its files.
+"""Supplies the tensors of a run's model to an export, without loading a frozen base whole.
 
-The model is then a skeleton. A matrix is read, merged with the adapter and written a block of rows
-at a time; a tensor that transformers fuses, or that is stored in 4 bits, is one block.
+In a run with an adapter, the model is a skeleton without the base's weights. Each matrix is read,
+merged with the adapter and written one block of rows at a time. A tensor that transformers fuses,
+or that is stored in 4 bits, is a single block.
 """
 
 import json
@@ -23,7 +24,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 
 BLOCK_ROWS = 512
-"""At the widths of 8 B, such a block takes 8 to 29 MB in float32."""
+"""The rows in a block. At the widths of an 8B model, a block takes 8 to 29 MB in float32."""
 
 
 def trained_model(
@@ -37,13 +38,15 @@ def trained_model(
 
 
 def _stored_base(spec: RunSpec, files: RunFiles) -> tuple[torch.nn.Module, BlocksOf]:
+    """Returns a skeleton of the base model, and a function that reads its tensors from the
+    files."""
     assert spec.adapter
     model = load_skeleton(str(files.base), lambda _: None, spec.genesis)
     origin = Origin(spec, files)
     names, head = TensorNames(model, origin.tensors), model.get_output_embeddings()
     transposed = {each.weight for each in model.modules() if isinstance(each, Conv1D)}
     stored_head = head.weight
-    if adapts_an_end(model, spec.adapter):  # the adapter would untie it by a copy
+    if adapts_an_end(model, spec.adapter):  # The adapter would untie the head by copying it.
         head.weight = torch.nn.Parameter(stored_head.detach())
 
     def read(tensor: Tensor, name: str) -> Iterator[Tensor]:
@@ -61,7 +64,11 @@ def _stored_base(spec: RunSpec, files: RunFiles) -> tuple[torch.nn.Module, Block
 
 
 def _read_rows(path: Path, name: str) -> Iterator[Tensor]:
-    """For a slice of a tensor, safetensors would read all of it, or map the whole file."""
+    """Yields a tensor from a safetensors file in blocks of rows.
+
+    The file is read directly, because for a slice the library would read the whole tensor or map
+    the whole file.
+    """
     with path.open("rb") as file:
         entry = json.loads(file.read(int.from_bytes(file.read(8), "little")))[name]
         file.seek(file.tell() + entry["data_offsets"][0])

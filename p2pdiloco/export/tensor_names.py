@@ -27,7 +27,7 @@ from p2pdiloco.models.run_model import BlocksOf
 
 
 class Value(NamedTuple):
-    """A tensor that can be computed, in blocks of rows."""
+    """A tensor's shape, and a function that computes the tensor in blocks of rows."""
 
     shape: torch.Size
     blocks: Callable[[], Iterable[Tensor]]
@@ -38,13 +38,16 @@ class Value(NamedTuple):
 
 
 def joined(blocks: Iterable[Tensor]) -> Tensor:
+    """Concatenates blocks of rows into one tensor. A single block is not copied."""
     first, *more = blocks
     return torch.cat([first, *more]) if more else first
 
 
 class TensorNames:
-    """The mapping for one checkpoint. `stored` are the names in the checkpoint. The model has no
-    adapter."""
+    """The mapping between the tensors of one checkpoint and those of a model without an adapter.
+
+    `stored` holds the names in the checkpoint.
+    """
 
     def __init__(self, model: PreTrainedModel, stored: Collection[str]) -> None:
         self._model, self._stored = model, stored
@@ -53,17 +56,21 @@ class TensorNames:
         converters = (rule for rule in self._rules if isinstance(rule, WeightConverter))
         self._converters = {each: rule for rule in converters for each in rule.source_patterns}
         self._renamed: dict[str, str] = {}
-        """The model's name for each tensor that it loads as it is."""
+        """The model's name for each stored tensor that it loads without conversion."""
         self._fused = defaultdict[Tensor, list[tuple[str, str, str]]](list)
-        """For each other tensor of the model: its parts' new names, own names and patterns."""
+        """The stored parts of each tensor that the model converts on loading. A part is its name in
+        the model, its name in the checkpoint, and the pattern of its converter."""
         loaded = {name for name in sorted(stored, key=dot_natural_key) if self._follow(name)}
         self._sources = {self._state[own]: name for name, own in self._renamed.items()}
         self.unused = [name for name in stored if not is_part_of(name, loaded)]
         """The checkpoint's tensors that the model does not load."""
 
     def load(self, tensor: Tensor, read: Callable[[str], Iterable[Tensor]]) -> Iterator[Tensor]:
-        """Yields the blocks that transformers would load into a tensor of the model; none if the
-        checkpoint lacks it. `read` gives those of a stored name."""
+        """Yields the blocks that transformers would load into a tensor of the model.
+
+        `read` returns the blocks of a stored tensor by its name. Nothing is yielded if the
+        checkpoint lacks the tensor.
+        """
         if tensor in self._sources:
             yield from read(self._sources[tensor])
         elif parts := self._fused.get(tensor):
@@ -76,8 +83,11 @@ class TensorNames:
             yield value[0] if isinstance(value, list) else value
 
     def values(self, blocks_of: BlocksOf) -> Iterator[tuple[str, Value]]:
-        """Yields the values of the model's tensors in the checkpoint's form, and those that it
-        lacks. Tensors that are fused or split are converted a layer at a time."""
+        """Yields the model's tensors under the checkpoint's names and in its layout.
+
+        Tensors that the checkpoint lacks are included. Tensors that transformers fuses or splits
+        are converted one layer at a time.
+        """
         for name, own in self._renamed.items():
             yield name, Value(self._state[own].shape, partial(blocks_of, self._state[own]))
         as_loaded = copy.copy(self._model)
@@ -98,7 +108,7 @@ class TensorNames:
                 yield bare if bare in self._stored else name, Value.of(tensor)
 
     def _follow(self, name: str) -> bool:
-        """Returns whether the model loads this tensor."""
+        """Records where the model loads a stored tensor, and returns whether it loads it at all."""
         renamings = [rule for rule in self._rules if isinstance(rule, WeightRenaming)]
         converters = [rule for rule in self._rules if isinstance(rule, WeightConverter)]
         prefix = self._model.base_model_prefix
@@ -116,6 +126,7 @@ class TensorNames:
 
 
 def is_part_of(name: str, tensors: Collection[str]) -> bool:
-    """Whether a tensor belongs to one of these, as the scales of a quantized weight do by name."""
+    """Returns whether `name` is in `tensors` or lies below one, as a quantized weight's scales
+    do."""
     parts = name.split(".")
     return any(".".join(parts[: end + 1]) in tensors for end in range(len(parts)))

@@ -24,9 +24,12 @@ _THINK_TAG = re.compile("think|thought", re.IGNORECASE)
 def thinking_of(
     chats: Sequence[str], system: str | None, tokenizer: PreTrainedTokenizerBase
 ) -> Thinking | None:
-    """Returns the setting whose prompt takes in the most of what these rendered chats have before
-    their answers: an empty think block if they do not reason, and an open one if they do. Returns
-    None if they show nothing, as documents do."""
+    """Returns the setting for thinking whose prompt best matches these rendered chats.
+
+    The best prompt includes as much as possible of what the chats have before their answers: an
+    empty think block if they do not reason, and an open one if they do. Returns None if the chats
+    give no evidence, for example because they are documents.
+    """
     defaults = PromptDefaults(system)
     tokenizer = with_defaults(tokenizer, defaults)
     start, usual_end = _around_question(tokenizer, opens_turn=True)
@@ -47,12 +50,15 @@ def thinking_of(
 
 
 def is_nearly_all(count: int, total: int) -> bool:
-    """Whether that is nine in ten."""
+    """Returns whether `count` is at least nine tenths of `total`."""
     return count >= total - total // 10
 
 
 def _without_switch(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> Thinking | None:
-    """Handles a template that always opens a think block, and writes none in an example."""
+    """Returns the setting for a template that has no switch for thinking, or None.
+
+    Such a template always opens a think block in a prompt, but writes none in an example.
+    """
     _, closing = _around_question(tokenizer, opens_turn=False)
     _, answered = _around_question(tokenizer, opens_turn=False, is_answered=True)
     between, answer, _ = answered.partition(_ANSWER)
@@ -65,7 +71,10 @@ def _without_switch(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase) ->
 def _around_question(
     tokenizer: PreTrainedTokenizerBase, *, opens_turn: bool, is_answered: bool = False
 ) -> tuple[str, str]:
-    """Returns the text before and after a chat's one question; none if the template refuses."""
+    """Renders a chat with one question, and returns the text before and after that question.
+
+    Both texts are empty if the template refuses the chat.
+    """
     messages = [{"role": "user", "content": _QUESTION}]
     if is_answered:
         messages.append({"role": "assistant", "content": _ANSWER})

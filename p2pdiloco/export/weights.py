@@ -39,8 +39,11 @@ def write_model(
     blocks_of: BlocksOf = in_memory,
     progress: Progress = lambda *_: None,
 ) -> None:
-    """Writes weights, config and the checkpoint's other files. The model has no adapter, but
-    `blocks_of` may add one to its tensors. `progress` hears 0 before anything is written."""
+    """Writes the weights, the config and the checkpoint's other files.
+
+    The model has no adapter, but `blocks_of` may merge one into its tensors. `progress` is called
+    with 0 before any shard of a checkpoint is written.
+    """
     dtype = dtype_of(precision)
     if not origin.tensors:
         origin.write_files(folder)
@@ -56,8 +59,11 @@ def write_model(
 
 
 def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: Path) -> None:
-    """Writes the adapter, and with it a base that is not on the hub. peft resolves a relative path
-    from the working directory, so the config names a copy outside, which outlasts a move."""
+    """Writes the adapter, together with its base unless that is on the hub.
+
+    peft resolves a relative path from the working directory. The config therefore names a copy of
+    the base outside the export, which remains valid when the export is moved.
+    """
     if hub := spec.manifest and spec.manifest.hub:
         built.save_adapter(folder, hub.repository, hub.revision)
         return
@@ -65,7 +71,7 @@ def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: P
     (folder / BASE_FOLDER).mkdir()
     Origin(spec, files).write_files(folder / BASE_FOLDER)
     for name in (file.name for file in listed(spec, "base/")):
-        with suppress(OSError):  # it is there, or the file system has no links or is another one
+        with suppress(OSError):  # If the link cannot be made, the file exists or is copied below.
             (folder / name).hardlink_to((files.root / name).resolve())
         if not (folder / name).exists():
             shutil.copyfile(files.root / name, folder / name)
@@ -99,8 +105,9 @@ def _original_base(spec: RunSpec, export: Path) -> Path | None:
 
 
 def _write_new(model: PreTrainedModel, folder: Path) -> None:
+    """Writes a model that has no original checkpoint, with `save_pretrained`."""
     settings = getattr(model, "generation_config", None)
-    if settings is not None:  # many checkpoints have some that transformers refuses to save
+    if settings is not None:  # transformers refuses to save the settings of many checkpoints.
         model.generation_config = GenerationConfig()
     model.save_pretrained(folder)
     if settings is not None:
@@ -118,8 +125,11 @@ def _write_shards(
     blocks_of: BlocksOf,
     progress: Progress,
 ) -> None:
-    """Goes through the tensors twice, since a file's header comes first and a tensor's type depends
-    on its values. For a changed tensor, the first block tells."""
+    """Writes the weights into the same files as in the original checkpoint.
+
+    It goes through the tensors twice, because a file's header comes first and a tensor's dtype
+    depends on its values. For a changed tensor, the first block is enough to choose the dtype.
+    """
     names, stored = TensorNames(model, origin.tensors), origin.tensors
     carried = {n for n in names.unused if not is_part_of(n.rpartition(".")[0], origin.packed)}
     floats = Counter(FLOATS[each.dtype] for each in stored.values() if each.dtype in FLOATS)
@@ -157,8 +167,11 @@ def _write_shards(
 
 
 def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
-    """Begins a safetensors file, and returns where each tensor belongs. The library, which writes
-    only whole files, supplies the names of the types and an order that keeps tensors aligned."""
+    """Writes the header of a safetensors file, and returns the offset of each tensor in the file.
+
+    The library can only write whole files. It is used here for the names of the dtypes, and for an
+    order that keeps the tensors aligned.
+    """
     empty = {name: torch.empty(0, dtype=each.dtype) for name, each in layout.items()}
     header, starts, end = json.loads(save(empty, {"format": "pt"})[8:]), {}, 0
     for name in (name for name in header if name in layout):
@@ -171,8 +184,11 @@ def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
 
 
 def _type(value: Value, came_as: torch.dtype | None, dtype: torch.dtype) -> torch.dtype:
-    """Returns the checkpoint's dtype if that is lossless, so that an unchanged tensor keeps its
-    bytes."""
+    """Returns the dtype in which to store a tensor.
+
+    That is the checkpoint's dtype, `came_as`, if it loses nothing, so that an unchanged tensor
+    keeps its bytes. Otherwise it is the export's `dtype`. Integer tensors keep their own.
+    """
     for block in value.blocks():
         if block.dtype == came_as or block.dtype not in FLOATS.values():
             return block.dtype
@@ -187,6 +203,7 @@ def _has_own_head(model: PreTrainedModel) -> bool:
 
 
 def _says_tied(config: dict[str, object], model: PreTrainedModel) -> bool:
+    """Returns whether the config, or else its class's default, ties the head to the embeddings."""
     text = config.get("text_config")
     tables = (config, text if isinstance(text, dict) else {})
     said = [table["tie_word_embeddings"] for table in tables if "tie_word_embeddings" in table]
