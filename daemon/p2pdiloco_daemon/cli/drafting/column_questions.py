@@ -1,4 +1,7 @@
-"""Puts a guess about a table's columns to the owner: as questions, or as the flags that answer."""
+"""Asks the owner at the terminal which columns of a table to learn from.
+
+Where nobody can be asked, `doubt` gives a message with the flags that answer the questions.
+"""
 
 import os
 import sys
@@ -19,9 +22,10 @@ from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 
 COLUMNS_SHOWN_MAX = 30
-"""More would scroll out of a terminal. The others can be named all the same."""
+"""The most columns that are listed, since more would scroll away. Any column can be chosen."""
 
 _NONE = "none"
+"""The answer with which the owner chooses no column."""
 
 
 def listing(choice: ColumnChoice) -> str:
@@ -36,7 +40,10 @@ def listing(choice: ColumnChoice) -> str:
 
 
 def doubt(choice: ColumnChoice) -> str:
-    """Returns the message for an owner who cannot be asked. It ends with flags that work."""
+    """Returns the message about unclear columns for an owner who cannot be asked.
+
+    It ends with the flags that would accept the guess.
+    """
     if "chosen_column" in choice.keys:
         advice = (
             "name the input with --prompt-column, the better answer with --chosen-column and the "
@@ -56,13 +63,14 @@ def doubt(choice: ColumnChoice) -> str:
 
 
 def has_keyboard() -> bool:
+    """Returns whether this process is in the foreground of a terminal, and so can ask questions."""
     with suppress(OSError, ValueError):
         return sys.stdout.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
     return False
 
 
 def has_header(choice: ColumnChoice) -> bool:
-    """Asks whether the first row of a table that seems to have no header is one after all."""
+    """Asks whether the first row is a header, for a table that seems to have none."""
     print(f"The table begins with this line:\n{listing(choice)}")
     question = "Is that a header, with the names of the columns?"
 
@@ -73,7 +81,10 @@ def has_header(choice: ColumnChoice) -> bool:
 
 
 def asked_columns(choice: ColumnChoice) -> Keys:
-    """Asks for the use of the columns. Enter takes the guess."""
+    """Asks which columns are the inputs and answers, and returns the keys of [data] for them.
+
+    Pressing Enter accepts the guess in `choice`.
+    """
     print(f"The data has these columns; answer with numbers or names.\n{listing(choice)}")
     guess = {key: names_under(key, choice.keys) for key in choice.keys}
     header: Keys = {"header": False} if "header" in guess else {}
@@ -87,7 +98,7 @@ def asked_columns(choice: ColumnChoice) -> Keys:
         [rejected] = _columns("Which is the worse answer?", likely, choice, [*inputs, chosen])
         return header | pair(inputs, chosen, rejected)
     names = names_in(choice.keys)
-    num_later = min(1, len(choice.examples) - 1)  # A lone column can only be plain text.
+    num_later = min(1, len(choice.examples) - 1)  # A single column can only be plain text.
     inputs = _columns(question, guess.get("prompt_column", names), choice, num_later=num_later)
     may_be_text = len(inputs) == 1
     question = "Which is the answer?"
@@ -109,8 +120,12 @@ def _columns(
     num_later: int = 0,
     may_be_none: bool = False,
 ) -> list[str]:
-    """Asks for the inputs, or, once some columns are `taken`, for one of the others.
-    The answer must leave `num_later` columns for the questions that follow."""
+    """Asks one question, and returns the names of the columns in the answer.
+
+    If `taken` is None, the question is for the inputs, which may be several columns. Otherwise it
+    is for one column that is not taken. `likely` supplies the default answer. The answer must leave
+    `num_later` columns for the questions that follow.
+    """
     by_word = {str(number): name for number, name in enumerate(choice.examples, 1)}
     by_word |= {name: name for name in choice.examples}
     free = {word: name for word, name in by_word.items() if name not in (taken or ())}
@@ -138,8 +153,10 @@ def _columns(
 def _answer(
     question: str, default: str, choice: ColumnChoice, objection: Callable[[str], str | None]
 ) -> str:
-    """Repeats the question until there is no objection to its answer. Raises UserError at the end
-    of the input."""
+    """Repeats the question until `objection` accepts the answer by returning None.
+
+    Raises UserError if the input ends first.
+    """
     while True:
         print(f"{question} [{escaped(default)}] ", end="", flush=True)
         line = sys.stdin.readline()

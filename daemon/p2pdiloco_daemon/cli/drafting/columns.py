@@ -1,4 +1,4 @@
-"""Settles which columns of a table a new run learns: by the data, or by asking its owner."""
+"""Chooses which columns of a table a new run learns from, by inspecting the data or by asking."""
 
 import asyncio
 import sys
@@ -53,10 +53,13 @@ _CHOICE = ChildFunction("p2pdiloco_daemon.cli.drafting.columns", _Request, NoneT
 def settled_columns(
     data: DataSpec, base: Path, named: Keys, *, wants_pairs: bool, must_settle: bool
 ) -> tuple[Keys, list[str]]:
-    """Returns the `named` keys of [data] with those that they lack, and notes for the owner.
+    """Returns the keys of [data] that select the columns, and notes for the owner.
 
-    A guess is confirmed at the terminal, or else refused with UserError. Only if no column is named
-    and it need not be settled now, a guess is left to an edit of the file, with a warning.
+    `named` holds the keys that the owner has given, and the rest are inferred from the data. An
+    uncertain guess must be confirmed at the terminal. Without a terminal, UserError is raised.
+
+    If no column is named and `must_settle` is false, an uncertain guess gives only a warning and no
+    keys, so that the owner can edit the file.
     """
     names = names_in(named)
     if twice := [name for name in names if names.count(name) > 1]:
@@ -81,17 +84,21 @@ def settled_columns(
         return {}, [f"warning: {column_questions.doubt(choice)}"]
     keys = choice.keys if choice.is_clear else _confirmed(choice, request)
     _require_whole(keys)
-    for key in named.keys() & keys.keys():  # The same command finds its file by the typed names.
+    for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
         if names_under(key, named) == names_under(key, keys):
             keys[key] = named[key]
     return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")] if names_in(keys) else []
 
 
 def _choice(request: _Request) -> ColumnChoice:
-    """A dataset is left to a child, which has a deadline and takes its imports with it."""
+    """Inspects the data, and returns the columns that it suggests.
+
+    A dataset on the hub is read in a child process, unless `datasets` is imported already. The
+    child has a deadline, and keeps the heavy imports out of this process.
+    """
     if not request.data.dataset or "datasets" in sys.modules:
         return _choose(request)
-    with suppress(ChildFailed), interruptible():  # the check of the run reports the cause
+    with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_CHOICE, request, Timeouts(total_s=SURVEY_S)))
     return ColumnChoice(request.named)
 
@@ -101,8 +108,11 @@ def _choose(request: _Request) -> ColumnChoice:
 
 
 def read_error(data: DataSpec, base: Path) -> UserError | None:
-    """Returns why the start of local files cannot be read. They may yet be a table, and a spec that
-    was written for them now would be used without its columns once they are mended."""
+    """Returns the error from reading the start of local data files, or None if there is none.
+
+    Unreadable files may still be a table. A spec that was written for them now would name no
+    columns, and would be used like that once the files are repaired.
+    """
     if not data.paths:
         return None
     num_characters = 0
@@ -117,6 +127,7 @@ def read_error(data: DataSpec, base: Path) -> UserError | None:
 
 
 def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
+    """Asks the owner to confirm or correct a guess. Raises UserError if there is no terminal."""
     if not column_questions.has_keyboard():
         raise UserError(column_questions.doubt(choice))
     if "header" in choice.keys and column_questions.has_header(choice):
@@ -125,6 +136,7 @@ def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
 
 
 def _not_found(names: list[str], choice: ColumnChoice) -> str:
+    """Returns the message for named columns that the data does not have."""
     missing = [name for name in names if name not in choice.examples]
     if not missing:
         return f"no table in the data has all of the columns {escaped(', '.join(names))}"
@@ -135,7 +147,7 @@ def _not_found(names: list[str], choice: ColumnChoice) -> str:
 
 
 def _require_whole(keys: Keys) -> None:
-    """Refuses a named column for which the data has shown no counterpart."""
+    """Raises UserError if a column lacks its counterpart, such as a prompt without a completion."""
     if ("chosen_column" in keys) != ("rejected_column" in keys):
         raise UserError("--chosen-column and --rejected-column belong together; give both")
     if "chosen_column" not in keys and ("prompt_column" in keys) != ("completion_column" in keys):
@@ -146,6 +158,7 @@ def _require_whole(keys: Keys) -> None:
 
 
 def _meaning(keys: Keys) -> str:
+    """Returns a sentence that says what the model learns from these columns."""
     names = {key: " and ".join(names_under(key, keys)) for key in keys}
     if "chosen_column" in names:
         meaning = f"to prefer column {names['chosen_column']} to {names['rejected_column']}"

@@ -1,7 +1,7 @@
-"""Builds a draft from the options `--model` and `--data`.
+"""Builds the first draft of a run from the options `--model` and `--data`.
 
-`base` is the folder of the spec file: relative paths are rewritten to start there, and without one
-they become absolute.
+Throughout this module, `base` is the folder of the spec file. Relative paths are rewritten to start
+from that folder, or made absolute if `base` is None.
 """
 
 import glob
@@ -21,6 +21,7 @@ from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpe
 from p2pdiloco_daemon.system.import_failures import import_failure
 
 _HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
+"""Matches the parts of a hub page's URL that come before and after the name."""
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
 
@@ -28,8 +29,10 @@ _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
 def pretrained_draft(
     name: str, model: str, data: DataSpec, adapter: AdapterSpec | None, base: Path | None
 ) -> RunSpec:
-    """Returns a draft that fine-tunes `model`, a folder or a name on the hub. Warns if the model's
-    width, which sets the learning rate, cannot be found."""
+    """Returns a draft that fine-tunes `model`, which is a folder or a name on the hub.
+
+    The learning rate depends on the model's width, so this warns if the width cannot be found.
+    """
     checkpoint, folder = checkpoint_of(model, base), Path(os.path.expanduser(model))
     try:
         config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
@@ -48,7 +51,7 @@ def pretrained_draft(
 
 
 def checkpoint_of(model: str, base: Path | None) -> str:
-    """Returns the value of model.checkpoint for `model`."""
+    """Returns the spec's `model.checkpoint` for `--model`: a folder's path or a name on the hub."""
     folder = os.path.expanduser(model)
     if os.path.isdir(folder):
         return seen_from(base, model)
@@ -93,7 +96,7 @@ def rl_draft(
     prompts: str | None,
     base: Path | None,
 ) -> RunSpec:
-    """Returns a draft in which `model` learns from the rewards in `code`. No hub is asked."""
+    """Returns a draft in which `model` learns from the rewards in `code`. The hub is not asked."""
     length = sequence_length_for(_config_in(model))
     pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
     files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
@@ -105,7 +108,7 @@ def rl_draft(
 
 
 def config_of(model: str) -> Mapping[str, object]:
-    """Returns the config of a folder or of a name on the hub; an empty one if it cannot be read."""
+    """Returns the config of a folder or of a model on the hub, or {} if it cannot be read."""
     if os.path.exists(os.path.expanduser(model)):
         return _config_in(model)
     with suppress(Exception):  # `pretrained_draft` reports whatever the hub client raises.
@@ -114,7 +117,10 @@ def config_of(model: str) -> Mapping[str, object]:
 
 
 def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | None) -> bool:
-    """Returns whether the preset, the model's folder or the data is for images. No hub is asked."""
+    """Returns whether the preset, the model's folder or the data suggests classifying images.
+
+    The hub is not asked.
+    """
     if preset:
         return preset in VISION_PRESETS
     match _config_in(model) if model else None:
@@ -124,7 +130,11 @@ def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | No
 
 
 def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) -> DataSpec:
-    """Returns the table [data]. A single owner/name that is no file is a dataset on the hub."""
+    """Returns the spec's table [data] for the values of `--data`.
+
+    A single value of the form owner/name is taken for a dataset on the hub, unless such a file
+    exists.
+    """
     missing = [name for name in names if not _exists(name)]
     if missing:
         dataset = hub_name_in(missing[0]) or ""
@@ -150,12 +160,13 @@ def _exists(pattern: str) -> bool:
 
 
 def hub_name_in(text: str) -> str | None:
-    """Extracts a hub name from the name itself or the URL of its page."""
+    """Returns the hub name in `text`, which is a name or the URL of its page, or else None."""
     name = _HUB_URL.sub("", text.strip())
     return name if _HUB_NAME.fullmatch(name) else None
 
 
 def seen_from(base: Path | None, name: str) -> str:
+    """Rewrites a relative path to start from `base`. Raises UserError if it is not UTF-8."""
     if any("\ud800" <= character <= "\udfff" for character in name):
         raise UserError(f"the path {name!r} is not UTF-8, which a spec must be; rename it")
     if name.startswith(("/", "~")):
@@ -164,7 +175,7 @@ def seen_from(base: Path | None, name: str) -> str:
 
 
 def _config_in(folder: str) -> Mapping[str, object]:
-    """Returns the folder's config, or an empty one if it has no valid one."""
+    """Returns the folder's config, or {} if that is missing or invalid."""
     with suppress(OSError, ValueError):
         return _read_config(Path(os.path.expanduser(folder), "config.json"))
     return {}
@@ -177,7 +188,10 @@ def _read_config(path: Path) -> Mapping[str, object]:
 
 
 def _fetch(hub_name: str) -> Path:
-    """Returns the model's config.json in the hub's cache, which also serves without a network."""
+    """Returns the path of the model's config.json in the hub's cache, after fetching it if needed.
+
+    A cached file is also found without a network.
+    """
     from huggingface_hub import hf_hub_download  # imported late: most commands do without
 
     return Path(hf_hub_download(hub_name, "config.json"))

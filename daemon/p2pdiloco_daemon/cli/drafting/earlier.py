@@ -1,7 +1,8 @@
-"""Resolves a `--model` that is the result of an earlier training.
+"""Resolves a `--model` that an earlier training has produced: an adapter or an output folder.
 
-A LoRA adapter becomes the first weights of the run's own, so members get the same base from the hub
-as before. Any other adapter is merged into a copy of its base, as is one under `--adapter none`.
+A LoRA adapter becomes the initial weights of the new run's adapter, so members get the same base
+model from the hub as before. Any other adapter is merged into a copy of its base model, and so is a
+LoRA adapter with `--adapter none`.
 """
 
 import os
@@ -31,25 +32,32 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_host_bytes
 
 _UNFINISHED = ".p2pdiloco-merging-"
+"""The prefix of the temporary folder in which an adapter is merged into its base model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The command's options with a whole checkpoint as `--model`, and what the draft lacks then."""
+    """What a run starts from, once `--model` is resolved."""
 
     options: DraftOptions
+    """The command's options, in which `model` is now a whole checkpoint and not an adapter."""
     notes: list[str] = field(default_factory=list)
     adapter: AdapterSpec | None = None
+    """The settings of the LoRA adapter whose training the run continues, if there is one."""
     tokenizer: str | None = None
+    """Where the tokenizer is, if it does not come from the checkpoint."""
 
     def applied_to(self, draft: RunSpec) -> RunSpec:
+        """Returns the draft with this adapter and tokenizer, where they are set."""
         data = draft.data.model_copy(update={"tokenizer": self.tokenizer} if self.tokenizer else {})
         return draft.model_copy(update={"adapter": self.adapter or draft.adapter, "data": data})
 
 
 def find_start(options: DraftOptions, base: Path) -> Start:
-    """Finds what `--model` means for a spec file in the folder `base`. Raises UserError for an
-    adapter that cannot be used."""
+    """Resolves `--model` for a spec file in the folder `base`.
+
+    This may write a merged model into `base`. Raises UserError for an adapter that cannot be used.
+    """
     if (model := options.model) is None:
         return Start(options)
     notes = []
@@ -83,14 +91,17 @@ def find_start(options: DraftOptions, base: Path) -> Start:
     ]
     merged = base / f"merged-{sha256(' '.join(inputs).encode()).hexdigest()[:8]}"
     if not merged.exists():
-        data_of(options.data, base, is_own=options.own_data)  # a typo should not wait for it
+        data_of(options.data, base, is_own=options.own_data)  # Report a typo before the merge.
         _merge(folder, checkpoint, checkpoint_of(tokenizer or checkpoint, None), merged)
     notes.append(f"the run starts from {merged}, which is {model} merged into {checkpoint}")
     return Start(replace(options, model=str(merged), adapter=options.adapter or "lora"), notes)
 
 
 def _is_adapter(model: str) -> bool:
-    """Whether a folder or a name on the hub is an adapter alone. `check` reports other problems."""
+    """Returns whether a folder or a name on the hub is an adapter without its base model.
+
+    A model that cannot be read counts as no adapter, and `check` reports the problem.
+    """
     if (folder := Path(os.path.expanduser(model))).is_dir():
         return (folder / earlier.ADAPTER_CONFIG).exists() and not any(
             folder.glob("model*.safetensors")
@@ -103,6 +114,10 @@ def _is_adapter(model: str) -> bool:
 
 
 def _merge(folder: Path, checkpoint: str, tokenizer: str, merged: Path) -> None:
+    """Writes the adapter in `folder`, merged into its base `checkpoint`, to the folder `merged`.
+
+    Raises UserError if there is too little memory, or if the folder cannot be written.
+    """
     print(f"merging {folder} into a copy of {checkpoint}", flush=True)
     quiet_libraries()
     # imported late: torch takes seconds

@@ -1,4 +1,4 @@
-"""Fits a new draft's sequence length, targets and epochs to a sample of its data."""
+"""Fits a new draft's task, sequence length, adapter targets and epochs to a sample of its data."""
 
 import asyncio
 import os
@@ -15,7 +15,10 @@ from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forks
 from p2pdiloco_daemon.system.signals import interruptible
 
 SURVEY_S = 180
-"""For the imports on a busy machine, a tokenizer from the hub and the start of a dataset."""
+"""The time limit of a child process that inspects the data.
+
+It allows for imports on a busy machine, and for downloading a tokenizer and the start of a dataset.
+"""
 
 
 def fitted(
@@ -24,14 +27,18 @@ def fitted(
     fixed: Collection[str] = (),
     get_forkserver: GetForkserver = no_forkserver,
 ) -> tuple[RunSpec, list[str]]:
-    """Returns the draft and notes on what was changed, which no key in `fixed` is. What cannot be
-    read is left to `check`."""
+    """Returns the draft fitted to its data, and notes for the owner on what was changed.
+
+    The keys in `fixed` keep their values. Only a pretrained model that learns from sequences is
+    fitted. If the model or the data cannot be read, the draft stays as it is, and `check` reports
+    the problem later.
+    """
     checkpoint, data = draft.model.checkpoint, draft.data
     has_text = draft.traits.has_sequences and (data.paths or data.dataset)
     if not (checkpoint and has_text and has_config(checkpoint, base)):
         return draft, []
     try:
-        base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
+        base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to this folder.
         found = _survey(SurveyRequest(draft=draft, base=base, fixed=list(fixed)), get_forkserver)
     except (UserError, ChildFailed, OSError) as error:
         if import_failure(error):
@@ -47,7 +54,11 @@ def fitted(
 
 
 def has_config(checkpoint: str, base: Path) -> bool:
-    """The draft's making has fetched it, or has warned that it could not."""
+    """Returns whether the checkpoint's config.json is in its folder or in the hub's local cache.
+
+    The hub is not asked. Making the draft has already fetched the file, or warned that it could
+    not.
+    """
     from huggingface_hub import try_to_load_from_cache  # imported late: most commands do without
 
     if os.path.isdir(folder := os.path.normpath(base.resolve() / os.path.expanduser(checkpoint))):
@@ -56,7 +67,10 @@ def has_config(checkpoint: str, base: Path) -> bool:
 
 
 def _survey(request: SurveyRequest, get_forkserver: GetForkserver) -> Survey:
-    """Uses a child, since `train` then runs a peer, unless the libraries are here already."""
+    """Inspects the data in a child process, or in this one if transformers is imported already.
+
+    The child keeps transformers out of this process, in which `train` goes on to run a peer.
+    """
     if "transformers" in sys.modules:
         from p2pdiloco_daemon.preflight.survey import survey
 

@@ -1,4 +1,4 @@
-"""Recognizes data with pictures for a new run, and settles its columns."""
+"""Detects whether a new run's data has pictures, and chooses the columns to learn from."""
 
 import asyncio
 import shlex
@@ -48,12 +48,14 @@ _FIND = ChildFunction("p2pdiloco_daemon.cli.drafting.pictures", _Request, NoneTy
 
 
 def with_picture_task(options: DraftOptions, *, may_ask_hub: bool) -> DraftOptions:
-    """Gives options without a task that of pictures, if the model takes some and the data has some.
-    A dataset is looked at only if it `may_ask_hub`."""
+    """Sets the task to pictures if none is given, and both the model and the data have pictures.
+
+    A dataset on the hub is inspected only with `may_ask_hub`.
+    """
     if options.task or not (options.model and options.data):
         return options
     data = data_of(options.data, None, is_own=options.own_data)
-    if data.dataset:  # The cheaper question comes first.
+    if data.dataset:  # In each case, the cheaper test comes first.
         may_suit = may_ask_hub and _takes_pictures(options.model)
         is_suitable = may_suit and _choice(data, options) is not None
     else:
@@ -62,8 +64,10 @@ def with_picture_task(options: DraftOptions, *, may_ask_hub: bool) -> DraftOptio
 
 
 def refuse_text_model(options: DraftOptions) -> None:
-    """Raises UserError if the model reads only text, and the data is of no use without its
-    pictures. Of other data with pictures, `check` only warns."""
+    """Raises UserError if the model reads only text, and the data is useless without its pictures.
+
+    If the data has pictures but is also usable as text, `check` only warns.
+    """
     if options.task or options.columns or not (options.model and options.data):
         return
     data = data_of(options.data, None, is_own=options.own_data)
@@ -84,14 +88,16 @@ def refuse_text_model(options: DraftOptions) -> None:
 
 
 def has_pictures(options: DraftOptions) -> bool:
-    """Returns whether local data has pictures."""
+    """Returns whether the data is on this machine and has pictures."""
     data = data_of(options.data, None, is_own=options.own_data)
     return bool(data.paths) and _choice(data, options) is not None
 
 
 def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]]:
     """Returns the settings with which the task pictures reads the data, and notes for the owner.
-    Raises UserError if that is not clear."""
+
+    Raises UserError if it is not clear which columns to learn from.
+    """
     data = data_of(options.data, None, is_own=options.own_data)
     choice = _choice(data, options) if options.data else None
     if choice is None:  # `check` says what is wrong with the data, if anything is.
@@ -114,11 +120,13 @@ def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]
 
 
 def _takes_pictures(model: str) -> bool:
+    """Returns whether the model's config is that of a vision-language model."""
     config = config_of(model)
     return "vision_config" in config and _has_architecture(config, _VISION_LANGUAGE_MODELS)
 
 
 def _has_architecture(config: Mapping[str, object], endings: tuple[str, ...]) -> bool:
+    """Returns whether the name of the config's first architecture has one of these endings."""
     match config:
         case {"architectures": [str(name), *_]}:
             return name.endswith(endings)
@@ -126,13 +134,17 @@ def _has_architecture(config: Mapping[str, object], endings: tuple[str, ...]) ->
 
 
 def _choice(data: DataSpec, options: DraftOptions) -> PictureChoice | None:
-    """A dataset is left to a child, which has a deadline and takes its imports with it."""
+    """Returns the columns to use with the data's pictures, or None if no pictures are found.
+
+    A dataset on the hub is read in a child process, unless `datasets` is imported already. The
+    child has a deadline, and keeps the heavy imports out of this process.
+    """
     given = [*options.columns, "data.image_column", "data.header"]
     named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
     request = _Request(data=data, named=named)
     if not data.dataset or "datasets" in sys.modules:
         return _find(request).choice
-    with suppress(ChildFailed), interruptible():  # The check of the run reports the cause.
+    with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S))).choice
     return None
 
@@ -142,6 +154,7 @@ def _find(request: _Request) -> _Found:
 
 
 def _doubt(choice: PictureChoice) -> str:
+    """Returns the message that lists unclear columns, and suggests flags that choose among them."""
     columns = listing(ColumnChoice(examples=choice.examples))
     return (
         f"it is not clear what to learn about the pictures in these columns:\n{columns}\n"
@@ -151,6 +164,7 @@ def _doubt(choice: PictureChoice) -> str:
 
 
 def _as_flags(keys: Keys) -> str:
+    """Returns the command-line flags that set these keys of the table [data]."""
     flags = as_flags({key: value for key, value in keys.items() if key != "image_column"})
     if "image_column" not in keys:
         return flags

@@ -52,10 +52,11 @@ def draft_run(
     must_settle_columns: bool = False,
     get_forkserver: GetForkserver = no_forkserver,
 ) -> tuple[RunSpec, list[str]]:
-    """Returns the draft for `file`, and notes on what was chosen for the owner. Raises UserError.
+    """Returns the draft for `file`, and notes that tell the owner what was chosen for them.
 
-    If the file exists, the draft is only compared with it, and is not fitted to the data. With
-    `must_settle_columns`, the owner is asked for columns that are unclear, and not just warned.
+    If the file exists, the caller only compares the draft with it, so the draft is not fitted to
+    the data. With `must_settle_columns`, the owner is asked about unclear columns instead of just
+    being warned. Raises UserError.
     """
     if options.epochs and options.own_data:
         raise UserError(
@@ -87,9 +88,13 @@ def draft_run(
 
 
 def _with_implied(options: DraftOptions) -> DraftOptions:
-    """The task and the adapter choose the draft's rate, so their keys count as their options."""
+    """Treats `--set task=...` like `--task`, and any key of the adapter like `--adapter lora`.
+
+    The task and the adapter decide the draft's learning rate, so they must be known before the
+    other settings are applied.
+    """
     if "task" in options.settings:
-        with suppress(ValueError):  # `with_settings` reports it
+        with suppress(ValueError):  # `with_settings` reports an invalid task.
             options = replace(options, task=checked_data_task(str(options.settings["task"])))
     if options.model and any(key.startswith("adapter.") for key in options.settings):
         options = replace(options, adapter=options.adapter or "lora")
@@ -97,8 +102,7 @@ def _with_implied(options: DraftOptions) -> DraftOptions:
 
 
 def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
-    """Returns the draft as far as it follows from the options, without columns or a look at the
-    rows of the data."""
+    """Returns the draft and its notes, before columns are chosen and the data is sampled."""
     start = find_start(options, file.parent)
     if options.is_rl:
         draft = _rl_draft(start.options, file)
@@ -131,6 +135,7 @@ def _default_end_note(epochs: float) -> str:
 def _with_columns(
     draft: RunSpec, base: Path, options: DraftOptions, must_settle: bool
 ) -> tuple[RunSpec, list[str]]:
+    """Returns the draft with the data's columns chosen, and notes on that choice."""
     if draft.traits.takes_pictures:
         settings, on_pictures = picture_columns(options)
         return with_settings(draft, settings), on_pictures
@@ -142,8 +147,8 @@ def _with_columns(
         has_rows = must_settle or bool(checkpoint and has_config(checkpoint, base))
     has_table = draft.traits.has_sequences and has_rows
     if has_table and (keys or not draft.task or draft.traits.marks_answers):
-        with suppress(OSError):  # `write_draft` reports it
-            base.mkdir(parents=True, exist_ok=True)  # the draft's paths lead through it
+        with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
+            base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
         wants_pairs = draft.task_definition.rows == "pairs"
         keys, notes = settled_columns(
             draft.data, base, keys, wants_pairs=wants_pairs, must_settle=must_settle
@@ -157,6 +162,7 @@ def _with_columns(
 
 
 def _data_draft(options: DraftOptions, file: Path) -> RunSpec:
+    """Returns the first draft of a run that learns from data, which is any run but RL."""
     name = name_from(file)
     base = file.parent
     model = options.model
@@ -215,6 +221,7 @@ def _with_eval_data(draft: RunSpec, names: tuple[str, ...], base: Path) -> RunSp
 
 
 def _rl_draft(options: DraftOptions, file: Path) -> RunSpec:
+    """Returns the first draft of an RL run. Raises UserError for options that do not suit RL."""
     if options.task and not task_traits(options.task).rolls_out:
         raise UserError(f"--code and --prompts are for --task rl, not for {options.task}")
     if not (options.model and options.code):

@@ -1,4 +1,7 @@
-"""Writes a draft's file and its owner's key, and notes in the file which keys options have set."""
+"""Writes a draft to a spec file, with the owner's key beside it.
+
+A comment in the file records which keys were set by command-line options.
+"""
 
 import re
 from collections.abc import Collection
@@ -13,13 +16,20 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.first_peer.run_file import owner_key_path
 
 _SET_BY_OPTIONS = "# Set by options: "
-"""Begins the line of a spec file by which `train` tells an option that is dropped from an edit."""
+"""The start of the comment line that lists the keys that were set by options.
+
+With this list, `train` can distinguish an option that is no longer given from an edit of the file.
+"""
 
 
 def write_draft(
     path: Path, draft: RunSpec, options: Collection[str] = (), *, all_keys: bool = False
 ) -> None:
-    """Writes spec and key; refuses to overwrite either, and leaves neither if one fails."""
+    """Writes the spec file and the owner's key. `options` lists the keys that options have set.
+
+    Neither file is overwritten, and neither is left behind if writing fails. Raises StoreError if
+    the disk is full, and UserError for other failures.
+    """
     if not path.name:
         raise UserError(f"{path} is a directory; name a file, for example {path / 'run.toml'}")
     if path.suffix == ".key":
@@ -52,12 +62,12 @@ def write_draft(
 
 
 def keys_set_by_options(path: Path) -> list[str]:
-    """Returns the `options` with which `write_draft` wrote the file."""
+    """Returns the keys that `write_draft` has recorded in the file as set by options."""
     text = path.read_text(encoding="utf-8", errors="replace")
     return text.partition(_SET_BY_OPTIONS)[2].partition("\n")[0].split()
 
 
 def name_from(path: Path) -> str:
-    """Derives a run name from the file's: lower case, dashes for everything else."""
+    """Derives a run's name from its file name, using only lower-case letters, digits and dashes."""
     name = re.sub(r"[^a-z0-9]+", "-", path.stem.lower()).strip("-")
     return name[:63] or "run"
