@@ -4,11 +4,11 @@ import argparse
 import re
 
 PREFIX_DIGITS_MIN = 12
-"""The shortest digest prefix, as in the short ids of git and Docker."""
+"""The fewest hex digits that identify the code, as in the short ids of git and Docker."""
 
 
 def digest_prefix(text: str) -> str:
-    """argparse type of `--allow-code`."""
+    """Parses the value of `--allow-code` into lower-case hex digits."""
     digits = text.strip().lower().removeprefix("sha256:")
     if not re.fullmatch(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},64}}", digits):
         raise argparse.ArgumentTypeError(

@@ -1,4 +1,4 @@
-"""What the command line of `new` or `train` says about a run, parsed once."""
+"""`DraftOptions`, the parsed form of what the options of `new` or `train` say about a run."""
 
 import argparse
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, settings_in
 
 END_KEYS = ("end.tokens", "end.epochs")
+"""The spec keys that `--end-tokens` and `--epochs` stand for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +35,7 @@ class DraftOptions:
 
     @classmethod
     def parsed(cls, arguments: argparse.Namespace) -> Self:
-        """Raises UserError for flags that contradict each other."""
+        """Reads the parsed arguments. Raises UserError for flags that contradict each other."""
         return cls(
             model=arguments.model,
             preset=arguments.preset,
@@ -73,4 +74,5 @@ class DraftOptions:
 
     @property
     def names_an_end(self) -> bool:
+        """Whether a flag or `--set` says when the run ends."""
         return any(key in self.tuning for key in END_KEYS)

@@ -1,4 +1,8 @@
-"""Gives `join` and `bootstrap` the options of the peer's last start."""
+"""Restores the options of a peer's last start for `join` and `bootstrap`.
+
+A remembered option applies again unless the user gives another value, gives an option that
+contradicts it, or drops it with `--forget`.
+"""
 
 import argparse
 import shlex
@@ -18,13 +22,16 @@ _DISPLACED = {
     "attach": ("devices", "compile"),
     "compile": ("attach",),
 }
-"""An option that is given takes back those that contradict it."""
+"""For each option, the remembered options that contradict it, and are dropped if it is given."""
 _DEPENDENT = {"devices": "shard", "rollouts": "pacing_target"}
-"""An option that is taken back takes along the one that needs it."""
+"""For each option, the remembered option that needs it, and is dropped together with it."""
 
 
 class Typed(argparse.Action):
-    """Notes in `typed` that an option was given, which its value may not show."""
+    """An argparse action that stores a value, and adds the option's name to the set `typed`.
+
+    The value alone cannot show that an option was given, because it may equal the default.
+    """
 
     def __call__(
         self,
@@ -38,6 +45,7 @@ class Typed(argparse.Action):
 
 
 def add_forget_option(parser: argparse._ActionsContainer, kept: Sequence[str] = KEPT) -> None:
+    """Adds `--forget`, which accepts the name of any option in `kept`, or "all"."""
     parser.add_argument(
         "--forget",
         action="append",
@@ -52,8 +60,12 @@ def add_forget_option(parser: argparse._ActionsContainer, kept: Sequence[str] = 
 def recall_options(
     parser: argparse.ArgumentParser, arguments: argparse.Namespace, kept: Sequence[str] = KEPT
 ) -> None:
-    """Sets the `kept` options that are neither given nor taken back, and says which. `parser` is
-    that of `join` or `bootstrap`. Raises UserError if the saved ones are damaged."""
+    """Restores in `arguments` each remembered option in `kept` that is not given or dropped.
+
+    The restored options are printed. `parser` is the parser of `join` or `bootstrap`. Nothing is
+    restored from the directory of the other kind of peer. Raises UserError if the saved options are
+    damaged.
+    """
     is_node = (arguments.dir / JOIN_FILE).exists()
     if "all" in arguments.forget or is_node != (kept == KEPT):
         return
@@ -74,6 +86,7 @@ def recall_options(
 
 
 def _saved(parser: argparse.ArgumentParser, directory: Path) -> argparse.Namespace | None:
+    """Parses the options that the directory remembers, or returns None if there are none."""
     if not (words := remembered_options(directory)):
         return None
     parser.exit_on_error = False

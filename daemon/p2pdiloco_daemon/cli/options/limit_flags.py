@@ -1,4 +1,4 @@
-"""The flags that `limit` and `join` share."""
+"""The flags that limit a node's use of its machine, which `limit`, `join` and `train` share."""
 
 import argparse
 
@@ -17,11 +17,16 @@ _FLAGS = {
     ),
     "on_battery": ("yes|no", "whether to run while the machine is unplugged (default: yes)"),
 }
+"""The metavar and the help text of each limit."""
 _ANY_MACHINE = Machine(memory_bytes=1 << 30, num_cores=1)
+"""An arbitrary machine, against which a limit's text is validated."""
 
 
 class _Checked(argparse.Action):
-    """Keeps the text, since the node's machine decides what a percentage means."""
+    """An argparse action that validates a limit, and stores it as the text that was typed.
+
+    The text is converted later, because a percentage depends on the node's machine.
+    """
 
     def __call__(
         self,
@@ -50,4 +55,5 @@ def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) 
 
 
 def given_limits(arguments: argparse.Namespace) -> dict[str, str]:
+    """Returns the text of each limit that was given on the command line, by the limit's name."""
     return {name: text for name in NAMES if (text := getattr(arguments, name)) is not None}

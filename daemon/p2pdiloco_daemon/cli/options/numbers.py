@@ -12,6 +12,8 @@ _SCALES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 
 def count_of(unit: str, most: int | None = None) -> Callable[[str], int]:
+    """Returns an argparse type for a whole number from 1 to `most`. Its error names `unit`."""
+
     def count(text: str) -> int:
         if text.isdecimal() and 1 <= int(text) <= (most or sys.maxsize):
             return int(text)
@@ -22,6 +24,8 @@ def count_of(unit: str, most: int | None = None) -> Callable[[str], int]:
 
 
 def positive_number_of(unit: str) -> Callable[[str], float]:
+    """Returns an argparse type for a number above 0, up to a million. Its error names `unit`."""
+
     def number(text: str) -> float:
         with suppress(ValueError):
             if 0 < float(text) <= 1e6:
@@ -32,7 +36,7 @@ def positive_number_of(unit: str) -> Callable[[str], float]:
 
 
 def token_count(text: str) -> int:
-    """Accepts 50000000, 50,000,000, 50M and 5e7."""
+    """Parses a number of tokens, written as 50000000, 50,000,000, 50M or 5e7."""
     if found := _TOKEN_COUNT.fullmatch(re.sub(r"[,_](?=[0-9]{3}\b|[0-9]{3}_)", "", text.lower())):
         count = Decimal(found[1]) * _SCALES[found[2]]
         if 1 <= count < 1 << 62 and count == int(count):

@@ -11,13 +11,13 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 
 PORT_MAX = 65535
 ANNOUNCED_MAX = 16
-"""An invite and a DHT record have room for no more addresses."""
+"""The most addresses of `--announce`. An invite and a DHT record have no room for more."""
 
 _DNS_NAME = re.compile(r"(?=.{1,253}$)([a-z0-9][a-z0-9-]{0,62}\.)*[a-z][a-z0-9-]{0,62}")
 
 
 def port_number(text: str) -> int:
-    """Parses a port option: 0 (any free one) to 65535."""
+    """Parses a port from 0 to 65535, where 0 stands for any free port."""
     try:
         port = int(text)
     except ValueError:
@@ -59,7 +59,7 @@ def add_upnp_option(parser: argparse._ActionsContainer) -> None:
 
 
 def _announcement(text: str) -> str:
-    """Checks the text and keeps it as typed, so that a service can repeat it."""
+    """Validates an address of `--announce`, and keeps its text so that a service can repeat it."""
     announced_address(text := text.strip())
     return text
 
@@ -72,7 +72,7 @@ def announced_addresses(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def announced_address(text: str) -> str:
-    """Parses HOST:PORT into a multiaddr. A name is resolved by whoever dials it."""
+    """Parses HOST:PORT into a multiaddr. A DNS name is kept, for the dialing peer to resolve."""
     host, port = host_and_port(text) if ":" in text else (text, 0)
     try:
         ip = ipaddress.ip_address(host)

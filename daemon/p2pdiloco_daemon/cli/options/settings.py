@@ -1,4 +1,7 @@
-"""The options of `new` and `train` that each set one key of the run's file."""
+"""The options of `new` and `train` that each set one key of the run spec, including `--set`.
+
+A *setting* is such a key, written as `table.key`, with its value.
+"""
 
 import argparse
 import tomllib
@@ -17,9 +20,10 @@ _ROW_SHAPES: tuple[tuple[str, ...], ...] = (
     ("data.text_column",),
     ("data.messages_column",),
 )
-"""The keys that can name the columns of one table together."""
+"""The valid combinations of column keys. A table is read with exactly one of them."""
 
 COLUMN_KEYS = tuple(dict.fromkeys(key for shape in _ROW_SHAPES for key in shape))
+"""All keys that name a column of the data."""
 
 _OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
     "data.prompt_column": ("prompt-column", str, "NAME", "a table's input, in one or more columns"),
@@ -47,10 +51,11 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
         *(str.lower, "POLICY", "calibrated puts a merge off while it would delay served answers"),
     ),
 }
-"""For each key: its flags, their type, and the metavar and text of the help."""
+"""For each spec key: its flags, separated by spaces, their type, metavar and help text."""
 
 
 def add_column_options(parser: argparse._ActionsContainer) -> None:
+    """Adds the flags that name the columns of a table, and `--no-header`."""
     for key in COLUMN_KEYS:
         _add_option(parser, key)
     parser.add_argument(
@@ -63,6 +68,7 @@ def add_column_options(parser: argparse._ActionsContainer) -> None:
 
 
 def add_setting_options(parser: argparse._ActionsContainer) -> None:
+    """Adds the flags of all keys but the columns, and `--set`."""
     for key in _OPTIONS:
         if key not in COLUMN_KEYS:
             _add_option(parser, key)
@@ -77,7 +83,10 @@ def add_setting_options(parser: argparse._ActionsContainer) -> None:
 
 
 def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Returns the keys that the options set, as `table.key`."""
+    """Returns the values that the options set, by `table.key`.
+
+    Raises UserError for options that contradict each other, and for an empty column name.
+    """
     values = {key: getattr(arguments, key) for key in (*_OPTIONS, "data.header")}
     flags = {key: value for key, value in values.items() if value is not None}
     if len(prompts := flags.get("data.prompt_column", ())) == 1:
@@ -97,17 +106,20 @@ def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def shapes_with(named: Collection[str]) -> list[tuple[str, ...]]:
-    """Returns the sets of keys that name a table's columns, and include the `named` ones."""
+    """Returns the valid combinations of column keys that include all `named` keys."""
     return [shape for shape in _ROW_SHAPES if all(key in shape for key in named)]
 
 
 def excluded_columns(named: Collection[str]) -> list[str]:
-    """Returns the keys that cannot be set beside these keys of columns."""
+    """Returns the column keys that cannot be combined with the `named` column keys."""
     return [key for key in COLUMN_KEYS if not any(key in shape for shape in shapes_with(named))]
 
 
 def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
-    """Raises UserError for a value that is invalid, or that this kind of run cannot use."""
+    """Returns the draft with the settings applied.
+
+    Raises UserError for a value that is invalid, or that this kind of run cannot use.
+    """
     adapter = draft.adapter
     if not adapter and (keys := [key for key in settings if key.startswith("adapter.")]):
         raise UserError(f"{_flag(keys[0])} is for an adapter, and this run trains a whole model")
@@ -122,7 +134,10 @@ def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
 
 
 def _add_option(parser: argparse._ActionsContainer, key: str) -> None:
-    """The help shows two flags of each key. All may have underscores, as in TRL."""
+    """Adds the flags of one spec key, of which the help shows the first two.
+
+    Each flag can also be spelt with underscores, as in TRL.
+    """
     names, kind, metavar, text = _OPTIONS[key]
     shown = [f"--{name}" for name in names.split()[:2]]
     every = {f"--{name}" for name in f"{names} {names.replace('-', '_')}".split()}
@@ -135,17 +150,19 @@ def _add_option(parser: argparse._ActionsContainer, key: str) -> None:
 
 
 def _as_names(value: object) -> str | list[str]:
-    """`--set` reads the position of a column as a number."""
+    """Converts a value of `--set` to column names, since a column's position parses as a number."""
     return list(map(str, value)) if isinstance(value, list) else str(value)
 
 
 def _flag(key: str) -> str:
+    """Returns the flag that sets a spec key, for use in messages."""
     if key == "data.header":
         return "--no-header"
     return f"--{_OPTIONS[key][0].split()[0]}" if key in _OPTIONS else f"--set {key}"
 
 
 def _assignment(word: str) -> tuple[str, object]:
+    """Parses the KEY=VALUE of `--set`."""
     key, sign, text = map(str.strip, word.partition("="))
     if not (key and sign and text):
         raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
@@ -153,7 +170,7 @@ def _assignment(word: str) -> tuple[str, object]:
 
 
 def _value(text: str) -> object:
-    """Reads TOML, from which the shell may have taken the quotes."""
+    """Parses a TOML value, also if the shell has removed the quotes around its strings."""
     with suppress(ValueError, RecursionError):
         return tomllib.loads(f"v = {text.lower() if text in ('True', 'False') else text}")["v"]
     if text.startswith("[") and text.endswith("]"):
