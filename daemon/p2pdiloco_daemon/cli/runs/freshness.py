@@ -1,4 +1,7 @@
-"""Reads how far the model in a directory is, and whether it is its run's final one."""
+"""Reads how far a peer's saved model is trained, and whether it is the run's final model.
+
+`export`, `train` and `status` use this to choose among a run's peers on this machine.
+"""
 
 import json
 import shlex
@@ -27,13 +30,14 @@ from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedProgress:
-    """The model that a peer has saved."""
+    """The progress of the model that a peer has saved on disk."""
 
     peer: LocalPeer
     has_model: bool = False
+    """Whether the peer has saved every fragment."""
     num_merges: int = 0
     epoch: int = 0
-    """The number of the last rollback that it follows."""
+    """The number of the owner's last rollback that the model follows."""
     tokens: int = 0
     unit: str = "token"
     end_tokens: int | None = None
@@ -42,25 +46,30 @@ class SavedProgress:
     has_finished: bool = False
     """Whether the peer has ended its part, with or without a confirmation."""
     is_final: bool = False
-    """Whether it has finished, and another node has confirmed its model."""
+    """Whether the peer has finished, and another node has confirmed its model."""
 
     @property
     def percent(self) -> float | None:
+        """The progress towards the end, rounded down to a tenth, or None if the run has no end."""
         end = self.end_tokens
         return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
 
     @property
     def words(self) -> str:
+        """The progress as a phrase for the user."""
         if self.end_tokens:
             return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
         merged = f"{self.tokens:,} {self.unit}s merged"
-        if self.num_merges and not self.tokens:  # the gossip of 0.1.0 counted none
+        if self.num_merges and not self.tokens:  # Gossip in release 0.1.0 counted no tokens.
             merged = plural(self.num_merges, "merge")
         return merged if self.is_at_end else f"{merged}, no end set"
 
 
 def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
-    """Takes the end from the bootstrap peer's orders too. Raises UserError for damage."""
+    """Reads a peer's progress from its directory. Raises UserError if the directory is damaged.
+
+    The run's end also takes into account the orders that the run's other peers here hold.
+    """
     directory = peer.directory
     signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
     if signed is None:
@@ -88,15 +97,21 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
 
 
 def newest_peer(run: LocalRun) -> LocalPeer:
-    """Returns the peer with the newest model. Among equals it is the bootstrap peer, which has the
-    longest average and knows whom to credit."""
+    """Returns the run's peer that has the newest model.
+
+    Among equals the bootstrap peer wins, because it has averaged for longest and knows whom to
+    credit.
+    """
     if len(run.peers) == 1:
         return run.peers[0]
     return max(_readable(run), key=lambda s: (_rank(s), not s.peer.is_node)).peer
 
 
 def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
-    """Says how far the model of `source` is, and where a newer one is or may be."""
+    """Returns a warning unless `source` has the run's final model, in which case it returns None.
+
+    The warning says how far the model is trained, and where a newer one is or may be.
+    """
     own, best = saved_progress(source, run), max(_readable(run), key=_rank)
     if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
         return None
@@ -115,6 +130,7 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
 
 
 def _advice(source: LocalPeer, is_at_end: bool) -> str:
+    """Returns advice on how to obtain a newer model than the one that `source` has."""
     members = (read_members(source.directory) or MembersFile()).members
     if source.is_running and (source.is_node or any(each.is_alive for each in members)):
         return "the run continues, so export again once it is finished"
@@ -131,7 +147,10 @@ def _advice(source: LocalPeer, is_at_end: bool) -> str:
 
 
 def _readable(run: LocalRun) -> list[SavedProgress]:
-    """A damaged directory counts as empty, so that it does not hide a sound one."""
+    """Returns the progress of each of the run's peers.
+
+    A damaged directory counts as empty, so that it does not hide an intact one.
+    """
     found = []
     for peer in run.peers:
         try:
@@ -142,21 +161,26 @@ def _readable(run: LocalRun) -> list[SavedProgress]:
 
 
 def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
-    """A rollback, the run's end and the seal outrank merges, which a node may have made alone."""
+    """Returns a sort key that is greater for a model that is better to export.
+
+    A later rollback, being final, and being sealed by the bootstrap peer all outrank the number of
+    merges, because a node may have made its merges alone.
+    """
     is_sealed = saved.is_final and not saved.peer.is_node
     return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
 
 
 def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
-    """Whether the node has saved that exactly this model is final. A damaged file says no."""
+    """Returns whether the node has recorded exactly this model as final, or False for damage."""
     with suppress(*DAMAGE):
         return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
     return False
 
 
 def _has_finished(peer: LocalPeer) -> bool:
+    """Returns whether the peer's files say that it has finished its part in the run."""
     if peer.is_node:
-        with suppress(UserError):  # a damaged file of limits must not keep the model in
+        with suppress(UserError):  # A damaged file of limits must not prevent an export.
             if load_record(peer.directory).ended == "finished":
                 return True
         return is_undelivered(peer.directory)
@@ -165,8 +189,9 @@ def _has_finished(peer: LocalPeer) -> bool:
 
 
 def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
+    """Returns the owner's orders: the bootstrap peer's log, or else the longest log of any peer."""
     if first_peer := run.peer(Need.FIRST_PEER):
-        with suppress(UserError):  # the owner's commands tell of the damage
+        with suppress(UserError):  # The owner's commands report a damaged log.
             log = OwnerFiles(first_peer.directory, signed).orders()
             if log.orders:
                 return log
@@ -175,7 +200,7 @@ def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
 
 
 def _saved_core(directory: Path) -> Any:
-    """Reads what `Node.save` gave last. Raises one of `DAMAGE`."""
+    """Reads the last result of `Node.save`. Raises one of the exceptions in `DAMAGE`."""
     return json.loads((directory / NODE_FILE).read_bytes())["core"]
 
 

@@ -1,7 +1,9 @@
-"""Finds the runs on this machine, and chooses the one that a command means.
+"""Finds the runs on this machine, and chooses the one that a command refers to.
 
-A command takes the only candidate, else the only one that is running, else the one started last.
-It reads without a node's imports, and verifies nothing: whoever opens the directory does that.
+A command takes the only candidate, or else the only running one, or else the one started last.
+
+This module reads the directories without importing a node's libraries, and verifies nothing. The
+code that opens a directory does the verifying.
 """
 
 import argparse
@@ -23,10 +25,15 @@ from p2pdiloco_daemon.storage.directories import is_owners, known_directories, l
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 
 ID_DIGITS = 8
+"""How many digits of a run's id are shown."""
 OTHERS_NAMED = 5
-"""More would bury the command's own output. A `--run` that matches nothing lists all."""
+"""The most other runs that a command mentions, since more would bury its own output.
+
+A `--run` that matches nothing lists all of them.
+"""
 
 DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.UnpackException)
+"""The exceptions that reading a missing or damaged file can raise."""
 
 
 class Need(Enum):
@@ -38,23 +45,36 @@ class Need(Enum):
 
 
 class Purpose(Enum):
-    """Decides what happens if several candidates are running, and no terminal can be asked."""
+    """What a command does with a run, which decides what happens if several runs are running.
+
+    Except with START, the user is asked if there is a terminal. The values below say what happens
+    otherwise.
+    """
 
     CHANGE = auto()
-    """It is refused."""
+    """The command changes the run, so it refuses to guess."""
     READ = auto()
-    """It takes the one started last, a node first, as programs of earlier releases expect."""
+    """The command takes the run started last, preferring one whose node is running.
+
+    Programs that were written for earlier releases expect this.
+    """
     START = auto()
-    """It never asks: a peer that runs cannot be started, so this takes the one joined last."""
+    """The command starts a peer. It never asks, and takes the run that was joined last.
+
+    Being running is no reason to choose a peer here, since a running peer cannot be started.
+    """
 
 
 class NoRunError(UserError):
-    """This machine has no candidate at all."""
+    """This machine has no run with the kind of peer that the command needs."""
 
 
 @dataclass(frozen=True)
 class LocalPeer:
-    """A node or a bootstrap peer. Id and name are empty while its directory does not tell them."""
+    """A node or a bootstrap peer on this machine.
+
+    `run_id` and `name` are those of its run, and are empty if the directory does not have them yet.
+    """
 
     directory: Path
     is_node: bool
@@ -69,6 +89,7 @@ class LocalPeer:
 
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
+        """Reads the peer in a directory, and ignores files that are missing or damaged."""
         run_id = name = ""
         with suppress(*DAMAGE):
             signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
@@ -80,16 +101,21 @@ class LocalPeer:
 
     @cached_property
     def is_running(self) -> bool:
-        """Probed only on demand, because a probe could turn away a peer that is starting."""
+        """Whether a process holds the directory's lock.
+
+        The lock is probed only on demand, because a probe could make a starting peer fail.
+        """
         return is_in_use(self.directory)
 
 
 @dataclass(frozen=True)
 class LocalRun:
+    """A run, with its nodes and its bootstrap peer on this machine."""
+
     peers: tuple[LocalPeer, ...]
-    """The one started last comes first."""
+    """The run's peers. The one that the user named, or else the one started last, comes first."""
     note: str = ""
-    """Why this run was taken, and which others there are."""
+    """The text for the user on why this run was chosen, and which others there are."""
 
     def __str__(self) -> str:
         return printable(f"{self.name} ({self.id[:ID_DIGITS] or self.peers[0].directory})").strip()
@@ -103,7 +129,11 @@ class LocalRun:
         return max(peer.name for peer in self.peers)
 
     def peer(self, need: Need) -> LocalPeer | None:
-        """Returns a running one, else the one started last. The node of `train` comes last."""
+        """Returns the run's peer of the needed kind, or None if it has none here.
+
+        Among several, a running peer is preferred, then any other than the node of `train`, and
+        then the one started last.
+        """
         found = [p for p in self.peers if need is Need.ANY or p.is_node == (need is Need.NODE)]
         if len(found) > 1:
             found.sort(key=lambda peer: (not peer.is_running, is_owners(peer.directory)))
@@ -113,7 +143,7 @@ class LocalRun:
         return bool((peer := self.peer(need)) and peer.is_running)
 
     def announce(self, taken: LocalPeer | None = None) -> None:
-        """Says on stderr that this run was taken, and which of its nodes if it has several."""
+        """Says on stderr that this run was chosen, and which node was `taken` if it has several."""
         if self.id or self.note:
             print(f"run {self}{self.note}", file=sys.stderr, flush=True)
         others = [str(peer) for peer in self.peers if peer.is_node and peer != taken]
@@ -125,12 +155,13 @@ def add_run_choice(
     parser: argparse._ActionsContainer,
     default: str = "the only one that is running, else the one started last",
 ) -> None:
+    """Adds `--run`. `default` tells in the help which run is chosen without it."""
     words = f"the run's name, or the beginning of its id (default: {default})"
     parser.add_argument("--run", dest="wanted_run", metavar="NAME", help=words)
 
 
 def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CHANGE) -> Path:
-    """Returns the directory of the peer that a command means, and says which run that is."""
+    """Returns the directory of the peer that a command refers to, and prints which run that is."""
     run = choose_run(wanted, need, purpose)
     peer = run.peer(need)
     assert peer
@@ -141,7 +172,11 @@ def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CH
 
 
 def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
-    """Raises NoRunError without a candidate, and UserError if the choice is wrong or unclear."""
+    """Returns the run that `wanted`, the value of `--run`, names, or else the default one.
+
+    Raises NoRunError if there is no candidate, and UserError if `wanted` matches no run or the
+    choice is ambiguous.
+    """
     runs = _candidates(wanted, need)
     if len(runs) == 1:
         return runs[0]
@@ -164,9 +199,9 @@ def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
 
 
 def run_of(directory: Path) -> LocalRun:
-    """Returns the run of a directory that was named. Its own peer comes first."""
+    """Returns the run to which a directory belongs, with that directory's peer first."""
     own = LocalPeer.read(directory)
-    with suppress(UserError):  # this user has no data directory
+    with suppress(UserError):  # This user has no data directory.
         same = [peer for peer in local_peers() if own.run_id and peer.run_id == own.run_id]
         return LocalRun((own, *(peer for peer in same if peer.directory != directory.resolve())))
     return LocalRun((own,))
@@ -179,7 +214,10 @@ def local_peers() -> list[LocalPeer]:
 
 
 def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
-    """Returns them in the order in which their needed peers were started, the last first."""
+    """Returns the runs that have the needed peer and match `wanted` by name or id.
+
+    The run whose needed peer was started last comes first.
+    """
     peers = local_peers()
     needed = [peer for peer in peers if LocalRun((peer,)).peer(need)]
     runs = [
@@ -198,6 +236,7 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
 
 
 def _why_none(need: Need) -> str:
+    """Returns the message for a machine on which no run has the needed peer."""
     if need is Need.FIRST_PEER:
         return (
             "no run was started on this machine; start one with `p2pdiloco bootstrap FILE`, "
@@ -210,12 +249,16 @@ def _why_none(need: Need) -> str:
 
 
 def _can_ask(purpose: Purpose) -> bool:
-    """A command that reads is not held up if its output goes to a program."""
+    """Returns whether the user can be asked to choose a run at the terminal.
+
+    A command that only reads does not ask if its output goes to another program.
+    """
     is_piped = purpose is Purpose.READ and not sys.stdout.isatty()
     return sys.stdin.isatty() and sys.stderr.isatty() and not is_piped
 
 
 def _ask(runs: Sequence[LocalRun], need: Need) -> LocalRun:
+    """Asks the user to choose a run by its number, name or id."""
     question = f"several runs are running:{_listing(runs, need, True)}\nwhich one? "
     print(question, end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline().strip()

@@ -1,4 +1,8 @@
-"""Finds the node that a command means, and talks to it over loopback HTTP."""
+"""Finds the node that a command refers to, and talks to it over HTTP on loopback.
+
+`status`, `pause`, `resume`, `limit` and `leave` use this. A request to a stopped node is stored in
+its directory instead.
+"""
 
 import argparse
 import json
@@ -33,11 +37,14 @@ from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 
 STATUS_S = 5.0
-"""A node answers from memory in milliseconds; on a machine that is swapping it may take seconds."""
+"""The timeout for a status. A node answers in milliseconds, or in seconds if the machine swaps."""
 ANSWER_S = 60.0
-"""A node that has just paused answers after a new start of Python, perhaps while swapping."""
+"""The timeout for a request that controls the node.
+
+A node that has just paused answers only after Python has restarted, perhaps while swapping.
+"""
 NOTE_S = 5.0
-"""A node notes its port right after it has locked its directory."""
+"""How long to wait for a node to record its port, which it does right after taking its lock."""
 RETRY_S = 0.2
 
 _ANSWER_BYTES_MAX = 4 << 20
@@ -47,7 +54,11 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A running node has a port; any other has a directory."""
+    """The node that a command addresses.
+
+    `port` is that of its status page, and is set only if the node is taken to be running. Otherwise
+    `directory` is always set.
+    """
 
     port: int | None = None
     directory: Path | None = None
@@ -59,6 +70,7 @@ class Target:
 
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
+    """Adds `--port`, `--dir` and `--run`, of which one may choose the node."""
     group = parser.add_mutually_exclusive_group()
     group.add_argument(
         "--port",
@@ -71,7 +83,7 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
 
 
 def find_target(arguments: argparse.Namespace) -> Target:
-    """Returns the node of --port or --dir, else as `default_target`."""
+    """Returns the node that `--port` or `--dir` names, or else the one of `default_target`."""
     if arguments.port is not None:
         return Target(port=arguments.port)
     if arguments.dir is not None:
@@ -85,10 +97,11 @@ def find_target(arguments: argparse.Namespace) -> Target:
 def default_target(
     wanted: str | None, need: Need, purpose: Purpose
 ) -> tuple[Target | None, LocalRun | None]:
-    """Returns the node of the chosen run, if it has one here, and that run.
+    """Returns the chosen run's node, or None if it has none on this machine, and the run itself.
 
-    If that node is stopped and one that was started with --dir runs on STATUS_PORT, the latter is
-    meant, as in 0.2.0, and a line on stderr says so.
+    `wanted` is the value of `--run`. If that is not given, the chosen node is stopped, and a node
+    that was started with `--dir` answers on `STATUS_PORT`, the latter is returned, as in release
+    0.2.0. A line on stderr then says so.
     """
     try:
         run = choose_run(wanted, need, purpose)
@@ -101,7 +114,7 @@ def default_target(
     is_up = target and target.port
     if not is_up and (other := _status_or_none(STATUS_PORT)) and other.get("learner"):
         if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
-            target = Target(STATUS_PORT, node.directory)  # a full disk kept it from noting its port
+            target = Target(STATUS_PORT, node.directory)  # A full disk left its port unrecorded.
         elif wanted is None:
             if node:
                 print(
@@ -125,11 +138,14 @@ def read_status(port: int) -> JsonObject:
 def send_request(
     arguments: argparse.Namespace, action: str, fields: Mapping[str, object]
 ) -> tuple[Target, Control]:
-    """Posts the request to the node, or stores it for the next start if the node is stopped. Raises
-    UserError for a refusal, and StoreError if the request cannot be stored."""
+    """Posts a request to the node, or stores it for the next start if the node is stopped.
+
+    Returns the node, and its limits and pause after the request. Raises UserError if the request is
+    refused, and StoreError if it cannot be stored.
+    """
     target, deadline = find_target(arguments), time.monotonic() + NOTE_S
     while target.port is None:
-        # imported late: a running node needs none of pydantic and the storage
+        # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.limits.requests import store_request
 
         assert target.directory
@@ -146,33 +162,36 @@ def send_request(
 
 
 def exit_code(control: Control) -> int:
-    """Prints what the node could not save, and returns 1 if there is any such thing."""
+    """Returns 1 and prints the problem if the node could not save something, and otherwise 0."""
     if control.problem:
         print(f"p2pdiloco: {control.problem}", file=sys.stderr)
     return 1 if control.problem else 0
 
 
 def is_listening(port: int) -> bool:
+    """Returns whether any program listens on this loopback port."""
     try:
         socket.create_connection(("127.0.0.1", port), RETRY_S).close()
     except OSError as error:
-        return isinstance(error, TimeoutError)  # its queue is full
+        return isinstance(error, TimeoutError)  # A timeout means that its backlog is full.
     return True
 
 
 def in_directory(directory: Path) -> Target:
+    """Returns the directory's node, with its port if it is running. Raises UserError if none."""
     if not (directory / JOIN_FILE).exists():
         raise UserError(
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
             "bootstrap peer with --port"
         )
-    # The lock comes last, because probing that of a stopped node could turn away a `join`.
+    # Test the lock last, because probing a stopped node's lock could make a starting `join` fail.
     if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
         return Target(port, directory)
     return Target(directory=directory)
 
 
 def _on_default_port(status: JsonObject) -> tuple[Target, LocalRun | None]:
+    """Returns the node on `STATUS_PORT`, and its run if its `status` names a directory."""
     run = run_of(Path(status["directory"])) if status.get("directory") else None
     if run:
         run.announce()
@@ -186,10 +205,11 @@ def _status_or_none(port: int) -> JsonObject | None:
 
 
 def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
+    """Posts an action to a running node, and returns its limits and pause. Raises UserError."""
     code, answer = _request(port, f"/api/{action}", json.dumps(fields), ANSWER_S)
     match code, answer:
         case 200, {"limits": dict(), "pause": dict() | None}:
-            with suppress(TypeError):  # a field is missing
+            with suppress(TypeError):  # A field is missing.
                 limits = _section(LimitTexts, answer["limits"])
                 pause = answer["pause"] and _section(Pause, answer["pause"])
                 return _section(Control, answer | {"limits": limits, "pause": pause})
@@ -204,13 +224,16 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
 
 
 def _section(kind: type[_T], document: JsonObject) -> _T:
-    """Builds a dataclass from JSON, without the keys that a newer node may add."""
+    """Builds a dataclass from JSON, and ignores the keys that a newer node may add."""
     names = kind.__annotations__
     return kind(**{name: document[name] for name in names if name in document})
 
 
 def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, Any]:
-    """Returns the HTTP status and the JSON of the answer. Raises UserError."""
+    """Returns the HTTP status and the JSON of the answer. Raises UserError.
+
+    The request is a GET if `body` is None, and otherwise a POST.
+    """
     try:
         try:
             code, answer = _exchange(port, path, body, timeout_s)

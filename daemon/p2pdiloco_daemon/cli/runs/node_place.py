@@ -1,4 +1,4 @@
-"""Chooses among a run's default directories, so that several of its nodes share a machine."""
+"""Chooses a node's directory among a run's default ones, so several nodes can share a machine."""
 
 import os
 from collections.abc import Collection
@@ -20,10 +20,14 @@ from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_
 
 
 def place_for_member(invite: Invite) -> Path:
-    """Returns the node that has this invite, else a stopped or finished one, else a new one.
+    """Returns the directory in which `join INVITE` runs its node.
 
-    A new invite usually replaces the earlier one. Beside `train` it is another person's, so there
-    it takes over no node. The invites of a run that is open to anybody are all alike.
+    The first choice is the node that already has this invite. A new invite usually replaces an
+    earlier one, so the next choice is a stopped or finished node, and the last is a new directory.
+
+    If `train` has a node of this run here, a new invite belongs to another person, and so takes
+    over no node. The invites of a run that is open to anybody are all alike, and share one
+    directory.
     """
     candidates = (path for path in node_directories(invite.run_id) if not is_owners(path))
     if invite.grant is None:
@@ -37,8 +41,10 @@ def place_for_member(invite: Invite) -> Path:
 
 
 def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
-    """Returns the directory of `train`'s node, which no `join INVITE` takes from now on. `friends`
-    are the keys of other people's invites. Raises StoreError."""
+    """Reserves and returns the directory of `train`'s node, so that no `join INVITE` takes it.
+
+    `friends` holds the keys of other people's invites, whose nodes are skipped. Raises StoreError.
+    """
     if reserved := owners_node(run_id):
         return reserved
     directory = next(path for path in node_directories(run_id) if _invite_in(path) not in friends)
@@ -49,6 +55,7 @@ def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
 
 
 def _invite_in(directory: Path) -> str | None:
-    with suppress(OSError, PeerError):  # whoever opens the directory reports or mends that
+    """Returns the key of the invite with which the directory's node has joined, or None."""
+    with suppress(OSError, PeerError):  # Opening the directory reports or repairs any damage.
         return unpack_certificate((directory / CERTIFICATE_FILE).read_bytes()).invite
     return None

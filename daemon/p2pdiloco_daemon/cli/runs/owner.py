@@ -1,4 +1,4 @@
-"""Finds the owner's run and key, and delivers a signed order."""
+"""What the owner's commands share: finding the run and the owner's key, and delivering orders."""
 
 import argparse
 import asyncio
@@ -23,12 +23,14 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 CONFIRM_S = 15.0
-"""A command waits this long to see its order arrive. The order spreads in any case."""
+"""How long a command waits for its order to be confirmed. The order spreads in any case."""
 POLL_S = 0.2
 STALE_S = 10 * WRITE_PERIOD_S
+"""The age at which the members file no longer shows that its bootstrap peer is running."""
 
 
 def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
+    """Adds `--dir` and `--run`, which choose the run, and `--key` for a command that signs."""
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--dir", type=directory_path, help="directory of the run's bootstrap peer")
     add_run_choice(which)
@@ -43,13 +45,15 @@ def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None
 
 @dataclass(frozen=True)
 class OwnedRun:
-    """A run as the directory of its bootstrap peer shows it."""
+    """A run that this user owns, accessed through the directory of its bootstrap peer."""
 
     files: OwnerFiles
     key_path: Path | None
+    """The value of `--key`, or None to use the key that `bootstrap` has remembered."""
 
     @classmethod
     def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
+        """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
         directory = arguments.dir or take_directory(arguments.wanted_run, Need.FIRST_PEER, purpose)
         is_members = (directory / JOIN_FILE).exists()
         signed = read_signed_spec(directory) if directory.is_dir() and not is_members else None
@@ -64,6 +68,7 @@ class OwnedRun:
 
     @cached_property
     def owner(self) -> Identity:
+        """The owner's key. Raises UserError if it is missing or does not own this run."""
         path = self.key_path or self.files.read().key_path
         if path is None or not Path(path).is_file():
             where = f" at {path}" if path else ""
@@ -78,9 +83,11 @@ class OwnedRun:
         return key
 
     def members(self) -> MembersFile:
+        """Returns what the bootstrap peer last wrote about the members, which may be nothing."""
         return read_members(self.files.directory) or MembersFile()
 
     def require_orders(self) -> None:
+        """Raises UserError if this run's spec does not allow orders."""
         if not self.spec.takes_orders:
             raise UserError(
                 f"the run {self.spec.name} takes no orders: it was made by an earlier release, or "
@@ -88,7 +95,11 @@ class OwnedRun:
             )
 
     def spread(self, order: Order) -> None:
-        """Sees the order to the members, and says how far it got."""
+        """Gets a signed order to the members, and prints how far it has come.
+
+        A running bootstrap peer passes the order on by itself, so this only waits for confirmation.
+        If the bootstrap peer is not running, this process calls the members in its place.
+        """
         print(f"order {order.number} of the run {self.spec.name} is signed", flush=True)
         with self.files.locked():
             log = self.files.orders()
@@ -98,6 +109,10 @@ class OwnedRun:
         print(self._confirmation(len(log.orders)))
 
     def _confirmation(self, num_orders: int) -> str:
+        """Waits until the bootstrap peer and the live members hold `num_orders` orders.
+
+        Returns a message on who has confirmed them, after `CONFIRM_S` at the latest.
+        """
         deadline = time.monotonic() + CONFIRM_S
         while True:
             known, log = self.members(), self.files.orders()
@@ -116,6 +131,11 @@ class OwnedRun:
         return f"{num_told} of {plural(len(alive), 'live member')} confirmed it{later}"
 
     def _delivery(self, log: OrderLog, order: Order) -> str:
+        """Sends the orders to the members directly, and returns a message on how many were reached.
+
+        If the members hold orders that this directory has lost, these are restored and UserError is
+        raised.
+        """
         reached: list[str] = []
         known = set(log.orders)
         if addresses := self.members().member_addresses:
@@ -125,7 +145,7 @@ class OwnedRun:
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))
-        if unknown := set(log.orders) - known:  # the handshakes have brought them
+        if unknown := set(log.orders) - known:  # The handshakes have added these to `log`.
             self.files.keep(log)
             raise UserError(
                 f"the members hold {plural(len(unknown), 'order')} that {self.files.directory} had "
@@ -138,5 +158,5 @@ class OwnedRun:
 
 
 def is_current(members: MembersFile) -> bool:
-    """Whether a running bootstrap peer has just written the file."""
+    """Returns whether the members file was written recently by a bootstrap peer that still runs."""
     return members.is_running and time.time() - members.written_at < STALE_S

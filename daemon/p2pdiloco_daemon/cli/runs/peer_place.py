@@ -1,4 +1,4 @@
-"""Chooses a bootstrap peer's port, so that two runs never get the same."""
+"""Chooses a bootstrap peer's port, so that several runs can be served from one machine."""
 
 import sys
 from contextlib import suppress
@@ -11,12 +11,18 @@ from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.owner_files import OWNER_INVITE
 
 PORTS_TRIED = 20
-"""So many bootstrap peers run on one machine at once, all below the ports of the status pages."""
+"""How many consecutive ports are tried, and so how many bootstrap peers can share a machine.
+
+Counted from the default port, they all stay below the ports of the status pages.
+"""
 
 
 def free_port(host: str, port: int, directory: Path) -> int:
-    """Returns `port`, or if that is taken one of the next. Raises UserError instead if others have
-    joined the run, since they know the bootstrap peer by its port."""
+    """Returns `port` if it is free, or else the next free one.
+
+    Once others have joined the run, a taken port raises UserError instead, because they know the
+    bootstrap peer by that port.
+    """
     known = read_members(directory)
     if not (known and any(m.is_member and m.invite_name != OWNER_INVITE for m in known.members)):
         for other in range(port, min(port + PORTS_TRIED, PORT_MAX + 1)):

@@ -1,4 +1,4 @@
-"""What `p2pdiloco status` tells from a run's directories, when no page answers."""
+"""Prints `p2pdiloco status` from a run's directories, for when no status page answers."""
 
 import json
 
@@ -13,8 +13,11 @@ from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confi
 
 
 def show_saved(run: LocalRun, as_json: bool) -> int:
-    """Raises UserError afterwards if the run is neither finished nor served, since programs take
-    the exit code 0 to mean that there is nothing to start."""
+    """Prints the run's saved state, and returns 0 if it is finished or its bootstrap peer runs.
+
+    Otherwise it raises UserError after printing, because programs take the exit code 0 to mean that
+    there is nothing to start.
+    """
     saved = saved_progress(newest_peer(run), run)
     serves = any(not peer.is_node and peer.is_running for peer in run.peers)
     status = _document(run, saved, serves)
@@ -34,13 +37,19 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
 
 
 def _has_ended_alone(run: LocalRun, saved: SavedProgress) -> bool:
-    """Whether a member has finished with an unconfirmed model. On the owner's machine the run then
-    counts as stopped, since it is the owner who has to start it again."""
+    """Returns whether a member's node has finished with a model that nobody has confirmed.
+
+    This is never so on the owner's machine. There the run counts as stopped, because it is the
+    owner who has to start it again.
+    """
     return saved.has_finished and not saved.is_final and not run.peer(Need.FIRST_PEER)
 
 
 def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
-    """Uses the names of a page's status, as far as they apply."""
+    """Returns the saved state as JSON, with the field names of a live status where they apply.
+
+    `serves` says whether the run's bootstrap peer is running on this machine.
+    """
     directory = saved.peer.directory
     state, sentence = "stopped", "Stopped on this machine before the end of the run."
     if saved.is_final:

@@ -1,6 +1,7 @@
-"""Gives each version of a spec file a run of its own, in the directories DIR, DIR.2, DIR.3 ...
+"""Gives each version of a spec file its own run, in the directories DIR, DIR.2, DIR.3 and so on.
 
-A started run cannot change, so an edit is a new run, and undoing it leads back to the old one.
+A signed spec cannot change. Editing the file therefore starts a new run, and undoing the edit leads
+back to the old one.
 """
 
 import glob
@@ -22,12 +23,20 @@ from p2pdiloco_daemon.storage.directories import bootstrap_directory
 from p2pdiloco_daemon.storage.files import write_whole
 
 _GIVEN_FILE = "genesis/given-keys.txt"
-"""A key that a file leaves out has the run's value, so only this shows that one was removed."""
+"""The file that lists the keys that the draft set itself when the run started.
+
+A key that a spec file leaves out takes the signed run's value. Only this list can therefore show
+that the owner has removed a key.
+"""
 
 
 def directory_for(draft: RunSpec, owner: Identity, named: Path | None) -> tuple[Path, list[str]]:
-    """Returns the directory of the draft's run. If that is a new one because others are in the
-    way, also returns how it differs from the last of them."""
+    """Returns the bootstrap peer's directory for this draft, and a list of differences.
+
+    `named` is the value of `--dir`. The list is empty if the draft matches a started run, or if the
+    first directory is unused. Otherwise the directory is a new numbered one, and the list says how
+    the draft differs from the last run that it was compared with.
+    """
     first, changes = named or first_peer_directory(draft.name, owner.public_key), []
     stem = os.path.abspath(first)
     for directory in filter(_is_signed, [first, *_matching(stem, ".[0-9]*")]):
@@ -39,11 +48,16 @@ def directory_for(draft: RunSpec, owner: Identity, named: Path | None) -> tuple[
 
 
 def note_given_keys(draft: RunSpec, directory: Path) -> None:
+    """Records in the run's directory which keys the draft sets itself."""
     write_whole(directory / _GIVEN_FILE, " ".join(given_in(draft)).encode(), ())
 
 
 def owner_of(file: Path, draft: RunSpec, named: Path | None) -> Identity:
-    """Makes a key for a file that is a copy. Raises UserError if a run's key is lost."""
+    """Returns the owner's key of a spec file, and creates one for a file that was copied.
+
+    A file without a key counts as a copy, unless a started run remembers a key at that path. In
+    that case the key is lost, and UserError is raised.
+    """
     key = owner_key_path(file)
     if not os.path.lexists(key):
         places = _matching(str(named or bootstrap_directory(draft.name)), "*")
@@ -55,9 +69,10 @@ def owner_of(file: Path, draft: RunSpec, named: Path | None) -> Identity:
 
 
 def _changes(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
+    """Returns how the draft differs from the run in `directory`, or [] if that is unreadable."""
     signed = None
     given: list[str] = []
-    with suppress(UserError, OSError):  # opening a damaged run reports it
+    with suppress(UserError, OSError):  # Damage is reported when the run is opened.
         signed = read_signed_spec(directory)
         given = (directory / _GIVEN_FILE).read_text().split()
     if signed is None:
@@ -68,6 +83,7 @@ def _changes(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
 
 
 def _matching(start: str, pattern: str) -> list[Path]:
+    """Returns the paths that consist of the literal `start` and a match of the glob `pattern`."""
     return sorted(map(Path, glob.glob(glob.escape(start) + pattern)))
 
 
